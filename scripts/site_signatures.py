@@ -51,7 +51,7 @@ def with_choices(annotation: str | griffe.Expr | None, modules: griffe.ModulesCo
             if target.is_attribute and str(target.value).startswith("Literal["):
                 choices: griffe.Expr = target.value
                 return choices
-        except (KeyError, griffe.AliasResolutionError):  # a name of another package
+        except KeyError, griffe.AliasResolutionError:  # a name of another package
             pass
     return annotation
 

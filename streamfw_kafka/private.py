@@ -10,7 +10,7 @@ from aiokafka.protocol import api
 
 from streamfw.brokerkit.private import PrivateParts
 
-_WORKING_VERSION = "0.14.0"
+_WORKING_VERSION = "0.15.0"
 
 if hasattr(api, "RequestStruct"):  # newer than aiokafka 0.12
     _NAMES_FOR_SENDING = {

@@ -49,7 +49,7 @@ def _raise_mistakes(table: QueueTable, mistakes: Iterable[str]) -> None:
 
 
 @contextmanager
-def _refusal_as_mistake(table: QueueTable, subject: str) -> Generator[None, None, None]:
+def _refusal_as_mistake(table: QueueTable, subject: str) -> Generator[None]:
     """Report a statement that the server refuses as a mistake of the table.
 
     `subject` names the option or the action.

@@ -252,9 +252,7 @@ class Login:
                     else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
                 )
                 context.check_hostname = False
-                context.verify_flags &= (
-                    ~ssl.VERIFY_X509_STRICT
-                )  # on since Python 3.13; MySQL's own certificates fail it
+                context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # on by default; MySQL's own certificates fail it
                 context.verify_mode = ssl.CERT_REQUIRED if verifies_ca else ssl.CERT_NONE
                 if settings.cert:
                     # Never prompt for a passphrase.

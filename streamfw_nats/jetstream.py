@@ -322,9 +322,7 @@ class JetStream:
             deleted = set(details.state.deleted or () if details else in_range)
         return [sequence for sequence in in_range if sequence not in deleted]
 
-    async def scan(
-        self, stream: str, filters: Sequence[str], after: int, last: int
-    ) -> AsyncGenerator[StoredMessage, None]:
+    async def scan(self, stream: str, filters: Sequence[str], after: int, last: int) -> AsyncGenerator[StoredMessage]:
         """Yield the messages that match a filter, with sequences above `after` and up to `last`. It consumes nothing.
 
         A ``next_by_subj`` query skips any gap, but returns only one message. So each round finds the next match in that

@@ -374,7 +374,7 @@ class Topology:
         body = {"stream_name": stream, "config": {"durable_name": durable, "ack_policy": "explicit", **config}}
         try:
             return bool(await self._jetstream.change(f"CONSUMER.DURABLE.CREATE.{stream}.{durable}", body))
-        except (BrokerRefused, Conflict):
+        except BrokerRefused, Conflict:
             if await self._jetstream.consumer(stream, durable) is None:
                 raise
             return True  # another process was quicker, with other settings

@@ -45,7 +45,7 @@ def servers_of_dsn(dsn: str) -> list[tuple[str, int | str]]:
     hosts = dsn.partition("://")[2].partition("?")[0].partition("/")[0].rpartition("@")[2]
     # One port serves all hosts, or each host has its own.
     ports = cycle((_parameter_or_env(dsn, "port") or "5432").split(","))
-    return list(map(_host_and_port, unquote(hosts or _parameter_or_env(dsn, "host")).split(","), ports))
+    return list(map(_host_and_port, unquote(hosts or _parameter_or_env(dsn, "host")).split(","), ports, strict=False))
 
 
 def _query_parameters(dsn: str) -> dict[str, str]:

@@ -135,7 +135,7 @@ def _name_mistakes(tables: Sequence[str], name: str, group: str) -> Iterator[str
         yield f"tables={tables!r}: a table is named twice"
     try:
         sample_name = name.format(table="orders")
-    except (LookupError, ValueError, AttributeError, TypeError):
+    except LookupError, ValueError, AttributeError, TypeError:
         sample_name = ""
     if not sample_name:
         yield f"name={name!r}: text with no other placeholder than {{table}} is needed, such as 'shop.{{table}}'"

@@ -9,7 +9,7 @@ from streamfw.brokerkit.private import PrivateParts
 
 AIORMQ = PrivateParts(
     "aiormq",
-    "7.2.4",
+    "7.2.8",
     "streamfw cannot read from RabbitMQ or write to it",
     {
         "aiormq:Connection": "_Connection__reader _on_reader_done channels closing connection_tune "
@@ -22,7 +22,7 @@ AIORMQ = PrivateParts(
 
 RSTREAM = PrivateParts(
     "rstream",
-    "1.1.1",
+    "1.1.2",
     "ServerOffsets cannot store offsets",
     {"rstream.client:Client": "_conn add_stream authenticate is_connection_alive query_offset store_offset"},
 )

@@ -57,7 +57,7 @@ def _refuse(table: QueueTable, mistakes: Sequence[str]) -> None:
 
 
 @contextmanager
-def _refusing_bad_sql(table: QueueTable, subject: str) -> Generator[None, None, None]:
+def _refusing_bad_sql(table: QueueTable, subject: str) -> Generator[None]:
     """Turn an error of the service's SQL into `BrokerRefused`. `subject` names the option or step for the message."""
     try:
         yield

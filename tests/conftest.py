@@ -102,14 +102,6 @@ def reports_of_pauses() -> None:
     """With this among a test's fixtures, `caplog` leaves nothing out."""
 
 
-@pytest.fixture
-def parses_source() -> Iterator[None]:
-    """In Python 3.11, `ast.parse` fails if a collection runs a finalizer that parses too (CPython issue 106905)."""
-    gc.disable()
-    yield
-    gc.enable()
-
-
 @pytest.fixture(scope="session")
 def services_directory(request: pytest.FixtureRequest) -> Path:
     """The directory of this run's servers, the same for all its workers."""

@@ -86,7 +86,7 @@ def _failure(condition: Callable[[], object], deadline: float, message: str, las
     if not message:
         try:
             message = inspect.getsource(condition).strip()
-        except (OSError, TypeError):
+        except OSError, TypeError:
             message = repr(condition)
     return f"not within {deadline:g} s: {message} (last: {last!r})"
 

@@ -417,7 +417,7 @@ class FileSource(Source):
                 with (folder / "lock").open("a") as lock:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     self._return_all(folder, died=True)
-            except (BlockingIOError, FileNotFoundError):
+            except BlockingIOError, FileNotFoundError:
                 pass  # its owner is alive, or another process has taken over
 
     def _return_all(self, folder: Path, died: bool) -> None:

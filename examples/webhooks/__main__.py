@@ -39,7 +39,7 @@ def main(
             return
         with progress_bar(console, disable=as_json) as progress:
             report = asyncio.run(until_signal(demo(broker, rounds, progress.console, progress, shared)))
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         print("stopped", file=sys.stderr)
         raise typer.Exit(130) from None
     except ExceptionGroup as errors:  # App.build says all that is wrong at once, and so do publishers

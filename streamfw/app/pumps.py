@@ -210,19 +210,12 @@ async def open_together(
 
     Raises the first error that retrying cannot solve, or else the first error.
     """
-    host_task = asyncio.current_task()
-    assert host_task is not None
-    cancelling = host_task.cancelling()
     try:
         async with asyncio.TaskGroup() as tasks:
             for subscriber in subscribers:
                 if not subscriber.paused:
                     tasks.create_task(open_one(subscriber))
     except BaseExceptionGroup as errors:
-        # Before Python 3.13, a `TaskGroup` whose task fails cancels the host task, and does not withdraw that
-        # cancellation.
-        if host_task.cancelling() > cancelling:
-            host_task.uncancel()
         exceptions = errors.exceptions
         permanent = [error for error in exceptions if not (isinstance(error, BrokerError) and error.transient)]
         raise (permanent or exceptions)[0] from None

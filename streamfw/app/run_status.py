@@ -68,7 +68,7 @@ class RunStatus:
             self._on_failure(error)
 
     @contextmanager
-    def in_host_task(self) -> Generator[None, None, None]:
+    def in_host_task(self) -> Generator[None]:
         """Make the current task the host task for a block, which spans the whole run.
 
         After a failure, a cancellation only ends the block, so that the caller can raise `failure` instead.

@@ -38,7 +38,7 @@ _current_options: Final[ContextVar[_Options]] = ContextVar("options", default=_N
 
 
 @contextmanager
-def suggesting_options(app: object, broker: object, config: object) -> Generator[None, None, None]:
+def suggesting_options(app: object, broker: object, config: object) -> Generator[None]:
     """Within this block, add these options to suggested commands, also to those in the log."""
     options = _Options(
         app if isinstance(app, str) else None,

@@ -41,7 +41,7 @@ def encode(headers: Headers) -> bytes | None:
         return None
     try:
         plain = {name: value.decode() for name, value in pairs}  # type: ignore[union-attr]
-    except (UnicodeDecodeError, AttributeError):  # bytes that are not text, or null
+    except UnicodeDecodeError, AttributeError:  # bytes that are not text, or null
         plain = {}
     if len(plain) == len(pairs):  # fewer entries mean a repeated name, or a value that is not text
         return _encode(plain)
@@ -118,7 +118,7 @@ def interrupted_at(raw: bytes | None) -> float:
         return 0.0
     try:
         time = float(_decode_all(raw).raw(_INTERRUPTED_HEADER) or 0)
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         return 0.0
     return time if math.isfinite(time) else 0.0
 

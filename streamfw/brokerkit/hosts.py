@@ -34,7 +34,7 @@ def record_attempt(host: Host) -> Iterator[None]:
     started_at = time.monotonic()
     try:
         yield
-    except (BrokerUnavailable, OSError):
+    except BrokerUnavailable, OSError:
         _failed_at[host] = time.monotonic()
         raise
     except asyncio.CancelledError:

@@ -301,7 +301,7 @@ def _load_tls_context(
         context = ssl.create_default_context(cafile=ca[0] if ca else None)
     except ssl.SSLError as error:
         raise ValueError(f"ca={ca and ca[0]!r}: holds no certificates in PEM: {error.reason or error}") from None
-    if ca:  # Python 3.13 sets this flag by default, and it rejects many private certificate authorities
+    if ca:  # Python sets this flag by default, and it rejects many private certificate authorities
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.check_hostname = verify and check_hostname
     if not verify:

@@ -217,7 +217,7 @@ def _broker_at(app: App, url: str) -> Broker | None:
     """Return the broker at `url`, even if the app cannot be built on it. None: it cannot be created."""
     try:
         return make_broker("brokers.default", url, options_for(url, app.settings.brokers.get("default", {})))
-    except (StreamError, ExceptionGroup):
+    except StreamError, ExceptionGroup:
         return None
 
 

@@ -56,7 +56,7 @@ def _app_names(module: Path) -> list[str]:
             return []
         source = module.read_bytes()
         return [] if _APP_CALL.search(source) is None else list(_assigned_app_names(ast.parse(source)))
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return []
 
 
@@ -77,7 +77,7 @@ def _is_app_call(value: ast.expr | None) -> bool:
 
 
 @contextmanager
-def completing(environ: MutableMapping[str, str]) -> Generator[None, None, None]:
+def completing(environ: MutableMapping[str, str]) -> Generator[None]:
     """Wrap a run of the program, so that words with colons can be completed in bash. It does nothing in other runs.
 
     bash treats a colon as a word of its own. For ``shop:ap`` it passes ``shop``, ``:`` and ``ap``, and replaces only

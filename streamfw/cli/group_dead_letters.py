@@ -60,7 +60,7 @@ class _GroupDeadLetters(DeadLetters):
             limit, lambda letter: group_of(letter) == self._group and is_wanted(letter)
         )
 
-    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+    async def _pages(self) -> AsyncGenerator[Sequence[Message]]:
         async with aclosing(self._all_letters._pages()) as pages:
             async for page in pages:
                 yield self._filter_group(page)

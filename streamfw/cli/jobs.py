@@ -307,5 +307,5 @@ def _json_field(name: str, encoded: bytes | None) -> dict[str, object]:
     """Return the field for a result or an input, which may be bytes that are no JSON."""
     try:
         return {name: msgspec.json.decode(b"null" if encoded is None else encoded)}
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return {f"{name}_base64": base64.b64encode(encoded or b"").decode()}

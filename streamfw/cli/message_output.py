@@ -76,7 +76,7 @@ def _json_field(name: str, value: object) -> dict[str, Any]:
 def _iso_timestamp(message: Message) -> str | None:
     try:
         return datetime.fromtimestamp(message.timestamp, UTC).isoformat() if message.timestamp else None
-    except (OverflowError, OSError, ValueError):  # no valid year, written by another program
+    except OverflowError, OSError, ValueError:  # no valid year, written by another program
         return None
 
 

@@ -244,7 +244,7 @@ def _print_to_stderr(text: str) -> None:
 
 
 @contextmanager
-def _open_input(argument: str) -> Generator[BinaryIO, None, None]:
+def _open_input(argument: str) -> Generator[BinaryIO]:
     """Open ``-`` or ``@FILE`` without a buffer, so that a read returns what a pipe has so far."""
     if argument == "-":
         yield getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)

@@ -33,7 +33,7 @@ def _without_flag_types(parameters: list[Any]) -> list[Any]:
 
 
 @contextmanager
-def _safe_usage_errors() -> Generator[None, None, None]:
+def _safe_usage_errors() -> Generator[None]:
     """Remove passwords and control characters from usage errors.
 
     The parser quotes words that it does not expect, such as a URL without ``--broker``.

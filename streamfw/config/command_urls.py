@@ -91,7 +91,7 @@ def _can_work_on(command: str, url: str) -> bool:
 
 
 @contextmanager
-def naming_broker_in_errors(broker: Broker) -> Generator[None, None, None]:
+def naming_broker_in_errors(broker: Broker) -> Generator[None]:
     """Add `broker` to the commands that an error of this block suggests. The code that raises it knows no `Broker`."""
     try:
         yield

@@ -107,7 +107,7 @@ class DeadLetters(ABC):
         printable ASCII, and at most a few hundred."""
         return None
 
-    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+    async def _pages(self) -> AsyncGenerator[Sequence[Message]]:
         """Yield all letters, at most `LETTERS_PER_PAGE` at a time, so that any number of them fits into memory.
 
         A broker that can only `list` has to read all of them at once.

@@ -433,7 +433,7 @@ class WorkerTask(asyncio.Task[None]):
 
     If a handler cancels its own task and returns, the next message would be cancelled instead. So the task is replaced.
     After `uncancel` (by a timeout or a task group in the handler) it can be reused, unless the task cancelled itself.
-    In that case the cancellation is still pending, and Python 3.11 and 3.12 cannot remove it.
+    In that case the cancellation may still be pending.
 
     A repeated cancellation cuts a handler's cleaning up short, so it is logged once. The timeout logs its own repeats.
     """
@@ -450,7 +450,7 @@ class WorkerTask(asyncio.Task[None]):
             self._was_cancelled_by_runtime = True
         elif self._was_cancelled_by_runtime and worker.has_timed_out:
             self._warn_of_second_cancel("its timeout is over")
-        # A task that cancels itself is spoiled, because `uncancel` cannot remove that cancellation.
+        # A task that cancels itself is spoiled, because that cancellation may still be pending.
         worker.record_stop("spoiled" if asyncio.current_task(self.get_loop()) is self else "cancelled")
         return super().cancel(msg)
 

@@ -105,7 +105,7 @@ class HttpEndpoint:
         status, body = await self._request("GET", "/activity", headers, _REPORT_TIMEOUT_SECONDS)
         try:
             return msgspec.json.decode(body, type=list[Report])
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             raise CommandError(f"its answer (status {status}) is not that of `streamfw run --http`") from None
 
     async def set_paused(self, handler: str, paused: bool) -> None:

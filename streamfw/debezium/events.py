@@ -258,7 +258,7 @@ class _TableDecoder:
                 return self._build_row(before)
             except Ambiguous:
                 raise
-            except (ValueError, msgspec.ValidationError):
+            except ValueError, msgspec.ValidationError:
                 return None
         return self._build_row(before)
 

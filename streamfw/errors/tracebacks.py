@@ -77,7 +77,7 @@ def _relative_path(file: str) -> str:
     """Return a file's name below its entry of `sys.path`, which is the same on every machine."""
     try:
         roots = [os.path.join(os.path.abspath(entry), "") for entry in sys.path]
-    except (OSError, TypeError):  # a deployment has removed the working directory, or an entry is no path
+    except OSError, TypeError:  # a deployment has removed the working directory, or an entry is no path
         return file
     return file.removeprefix(max(filter(file.startswith, roots), key=len, default=""))
 

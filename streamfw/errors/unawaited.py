@@ -10,9 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import sys
 from collections.abc import Callable, Coroutine
-from dis import opname
 from functools import lru_cache
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final
@@ -47,13 +45,7 @@ def is_unstarted_generator(result: object) -> bool:
     """Return whether `result` is a generator, plain or async, from which nothing has asked for a value yet."""
     if isinstance(result, GeneratorType):
         return inspect.getgeneratorstate(result) == inspect.GEN_CREATED
-    if not isinstance(result, AsyncGeneratorType):
-        return False
-    if sys.version_info >= (3, 12):
-        return inspect.getasyncgenstate(result) == inspect.AGEN_CREATED
-    # A new generator of Python 3.11 stands at the instruction that has made it.
-    frame = result.ag_frame
-    return frame is not None and opname[frame.f_code.co_code[frame.f_lasti]] == "RETURN_GENERATOR"
+    return isinstance(result, AsyncGeneratorType) and inspect.getasyncgenstate(result) == inspect.AGEN_CREATED
 
 
 def missing_await_error(text: str, function: Callable[..., Any] | None = None) -> TypeError:

@@ -101,7 +101,7 @@ class IdLock:
         self._running: dict[tuple[str, str], asyncio.Event] = {}  # by key: set when the call that runs for it has ended
 
     @asynccontextmanager
-    async def one_at_a_time(self, keys: set[tuple[str, str]]) -> AsyncGenerator[bool, None]:
+    async def one_at_a_time(self, keys: set[tuple[str, str]]) -> AsyncGenerator[bool]:
         """Wait for the calls that middleware runs at the same time for these keys. Yield whether there were any."""
         did_overlap = False
         while running_keys := keys & self._running.keys():

@@ -83,7 +83,7 @@ def lifespan(
     _require_app(app, "lifespan", "FastAPI(lifespan=lifespan(app))")
 
     @asynccontextmanager
-    async def run(web_app: Any) -> AsyncGenerator[Mapping[str, Any], None]:
+    async def run(web_app: Any) -> AsyncGenerator[Mapping[str, Any]]:
         async with AsyncExitStack() as stack:
             state = None if inner is None else await stack.enter_async_context(inner(web_app))
             if app in TESTED:

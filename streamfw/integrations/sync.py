@@ -414,7 +414,7 @@ class SyncApp:
             )
             try:
                 return SyncApp(test_copy).call(method_of_copy, *args, **kwargs)
-            except (BrokerClosed, NotRunning):
+            except BrokerClosed, NotRunning:
                 if self._copy_for_tests() is test_copy:  # otherwise a test app has started or stopped during this call
                     raise
         if isinstance(using := kwargs.get("using"), HandlerTransaction):
@@ -440,7 +440,7 @@ class SyncApp:
             return cast(T, handler_process.CALL_PARENT(_call_in_parent, *call))
         try:
             return run_in_loop(self._ensure_running(), method(*args, **kwargs))
-        except (CancelledError, asyncio.CancelledError):
+        except CancelledError, asyncio.CancelledError:
             raise NotRunning("the app has ended during this call, which may or may not have taken effect") from None
         except (BrokerError, PublishError) as error:
             if any(locking_connection(broker) is not None for broker in self.app.build().brokers.values()):
@@ -618,12 +618,12 @@ class SyncApp:
         atexit.register(self.close)
         return start_result[0]
 
-    if not TYPE_CHECKING:  # as in `App`, there are no methods for the exit
-        __enter__ = UnsupportedMethod(
+    if not TYPE_CHECKING:  # as in `App`, there are no methods to enter
+        __exit__ = UnsupportedMethod(
             "a SyncApp needs no `with`: its first call starts the app, and close() or the end of the process ends it. "
             "Async code writes `async with app.running():` instead, with subscribe=False if it only publishes"
         )
-        __aenter__ = __enter__
+        __aexit__ = __exit__
 
 
 def _method_owners(app: App) -> list[object]:

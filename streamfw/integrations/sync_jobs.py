@@ -75,7 +75,7 @@ class SyncJobs:
         result: Callable[..., Coroutine[Any, Any, object]] = self._jobs.result
         return self._app.call(result, id, kind, timeout=timeout)
 
-    def watch(self, id: str | int | UUID, *, timeout: float | None = None) -> Generator[Job, None, None]:
+    def watch(self, id: str | int | UUID, *, timeout: float | None = None) -> Generator[Job]:
         """See `Jobs.watch`."""
         if asyncio._get_running_loop() is not None:
             raise RuntimeError(
@@ -88,7 +88,7 @@ class SyncJobs:
             job = self._app.call(self._jobs._next_change, id, job, timeout, time.monotonic() - started_at)
             yield job
 
-    async def awatch(self, id: str | int | UUID, *, timeout: float | None = None) -> AsyncGenerator[Job, None]:
+    async def awatch(self, id: str | int | UUID, *, timeout: float | None = None) -> AsyncGenerator[Job]:
         """Like `watch`, for async code in whose event loop the app does not run, such as an async view of Django.
 
         The wait occupies no thread, and ends when the caller is cancelled.

@@ -208,7 +208,7 @@ class Jobs(Component):
             lambda keeper: keeper.ledger.result(id_text(id), cast("type[object]", kind), timeout=timeout), waits=True
         )
 
-    async def watch(self, id: str | int | UUID, *, timeout: float | None = None) -> AsyncGenerator[Job, None]:
+    async def watch(self, id: str | int | UUID, *, timeout: float | None = None) -> AsyncGenerator[Job]:
         """Yield a job or a set at once, and again whenever its state or progress has changed, until it has ended.
 
         The last `Job` has the final state, also if the job has failed. Changes in quick succession come as one, and so

@@ -107,7 +107,7 @@ async def filter_of(records: Records, name: str | None, queues: Sequence[str] = 
     try:
         # A probe: it raises if the store has no index of tasks.
         await records.task_positions(b"", "done", FIRST_PAGE, 1)
-    except (BrokerRefused, Unsupported):  # an app without tasks needs no index for them
+    except BrokerRefused, Unsupported:  # an app without tasks needs no index for them
         # The missing index is an error only if the project uses tasks, or the newest jobs include one.
         if queues or any(is_task_queue(row.name) for row in await records.newest(None, None, FIRST_PAGE, _SAMPLE_SIZE)):
             raise

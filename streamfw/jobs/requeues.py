@@ -54,7 +54,7 @@ class _ReopeningDeadLetters(DeadLetters):
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message] | None:
         return await self._letters._with_ids(message_ids)
 
-    def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+    def _pages(self) -> AsyncGenerator[Sequence[Message]]:
         return self._letters._pages()
 
     async def _oldest(self, limit: int, is_wanted: Callable[[Message], bool]) -> Sequence[Message]:
@@ -115,7 +115,7 @@ class _ReopeningDeadLetters(DeadLetters):
         records = self._store.jobs()
         try:
             await reopen_jobs(records.detailed(), rounds)
-        except (BrokerRefused, Unsupported):  # this store has no columns for histories
+        except BrokerRefused, Unsupported:  # this store has no columns for histories
             with suppress(BrokerRefused):  # the records are in another database
                 await reopen_jobs(records, rounds)
 

@@ -321,7 +321,7 @@ class MemoryConnection(
         return MemoryDeadLetters(self, self._store, name)
 
     @asynccontextmanager
-    async def transaction(self) -> AsyncGenerator[UnitOfWork, None]:
+    async def transaction(self) -> AsyncGenerator[UnitOfWork]:
         self.require_open()
         unit = MemoryTransaction(self, preview=self.preview, store=self._store)
         try:

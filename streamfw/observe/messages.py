@@ -179,5 +179,5 @@ def time_of(message: Message) -> str:
         return ""
     try:
         return datetime.fromtimestamp(message.timestamp, UTC).strftime("%Y-%m-%d %H:%M:%S")
-    except (OverflowError, OSError, ValueError):
+    except OverflowError, OSError, ValueError:
         return f"{message.timestamp:g}"

@@ -108,7 +108,7 @@ async def read_stored_reports(connection: Connection, app: str | None, broker: s
             continue
         try:
             row = msgspec.json.decode(zlib.decompressobj().decompress(stored.report, _MAX_ROW_BYTES), type=ReportRow)
-        except (zlib.error, msgspec.DecodeError, UnicodeError):  # perhaps written by a later release
+        except zlib.error, msgspec.DecodeError, UnicodeError:  # perhaps written by a later release
             continue
         row = replace(row, report=_with_states_by_rate(row.report))
         if app is None:

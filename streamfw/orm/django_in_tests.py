@@ -53,7 +53,7 @@ class SavepointLoan(AtomicLoan):
 
 
 @contextmanager
-def run_hooks_at_exit() -> Generator[None, None, None]:
+def run_hooks_at_exit() -> Generator[None]:
     """Call the ``on_commit`` hooks that are registered in the block when it ends.
 
     The test's transaction would otherwise keep them. They also run after an error, because without that transaction

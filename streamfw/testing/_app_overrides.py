@@ -47,7 +47,7 @@ def override_app(
     *,
     drain_timeout: float,
     wait: float,
-) -> Generator[None, None, None]:
+) -> Generator[None]:
     """Override the brokers, the lifespan and two settings of `app` within the context, so that it is built again.
 
     - `create_brokers`: creates the brokers for the given names. With None, the app keeps its own.
@@ -85,7 +85,7 @@ def override_app(
 
 
 @contextmanager
-def _restored_afterwards(app: App) -> Generator[None, None, None]:
+def _restored_afterwards(app: App) -> Generator[None]:
     """At the end of the context, undo all that `override_app` and the test's build have changed."""
     brokers = app._definition.brokers
     lifespan = app._definition.lifespan

@@ -103,7 +103,7 @@ class ThreadOfTest:
                     self._wake_watchers()
 
     @contextmanager
-    def _waiting(self, until: Future[Any], allows_handlers: bool) -> Generator[None, None, None]:
+    def _waiting(self, until: Future[Any], allows_handlers: bool) -> Generator[None]:
         """Register a wait of the test's thread for the duration of the block."""
         with self._changed:
             suspended_count = 0
@@ -186,7 +186,7 @@ class ThreadOfTest:
         return call.future  # type: ignore[return-value]  # it gets the result of `function`
 
     @asynccontextmanager
-    async def reserved(self) -> AsyncGenerator[None, None]:
+    async def reserved(self) -> AsyncGenerator[None]:
         """Reserve the thread for the calling worker, which keeps the calls of other workers out.
 
         It does nothing if the caller is no worker, or has reserved the thread already.

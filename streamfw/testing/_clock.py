@@ -83,7 +83,7 @@ class VirtualClock:
         return self._frozen_at is not None
 
     @contextmanager
-    def frozen(self) -> Generator[None, None, None]:
+    def frozen(self) -> Generator[None]:
         """Freeze the time. Raises `Unsupported` if it is frozen already, because only one caller can move it."""
         if self._frozen_at is not None:
             raise Unsupported("advance() is under way already: await one before the next")

@@ -87,7 +87,7 @@ class HandlerFailures:
             raise BaseExceptionGroup(f"{len(pending)} handlers raised", pending)
 
     @contextmanager
-    def expect(self, classes: type[E] | tuple[type[E], ...], match: str | None) -> Generator[list[E], None, None]:
+    def expect(self, classes: type[E] | tuple[type[E], ...], match: str | None) -> Generator[list[E]]:
         """Accept errors of these types within the block. Raises `AssertionError` at its end if there was none."""
         expectation = _Expectation(classes, match)
         self._expectations.append(expectation)

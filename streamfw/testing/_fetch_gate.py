@@ -50,7 +50,7 @@ class FetchGate:
         self._running_fetches: set[asyncio.Timeout] = set()
 
     @contextmanager
-    def open(self) -> Generator[None, None, None]:
+    def open(self) -> Generator[None]:
         """Let messages through during the block. When the last such block ends, interrupt the running fetches."""
         self._open_count += 1
         self._wake()

@@ -133,7 +133,7 @@ class HostedTestApp(TestApp, Executor):
         return reserve_and_call
 
     @asynccontextmanager
-    async def _in_transaction(self, make_transaction: AnyTransactionFactory) -> AsyncGenerator[object, None]:
+    async def _in_transaction(self, make_transaction: AnyTransactionFactory) -> AsyncGenerator[object]:
         """Yield the test's transaction. A blocking one begins and ends in the test's thread."""
         manager = await await_call(self._thread.submit(make_transaction))
         if isinstance(manager, AbstractAsyncContextManager):

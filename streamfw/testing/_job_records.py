@@ -33,7 +33,7 @@ class JobRecords:
         return self._tables.setdefault(database, JobTable())
 
     @contextmanager
-    def shared_with(self, database: str, app_table: JobTable) -> Generator[None, None, None]:
+    def shared_with(self, database: str, app_table: JobTable) -> Generator[None]:
         """Give this test's records to the table of a test app, and copy its changes back at the end."""
         table = self.table(database)
         # The dict is in insertion order, so this test's records are the last `count` ones.

@@ -274,7 +274,7 @@ class FakeConnection(MemoryConnection, SharedLogConnection, JournalStore):
         return source
 
     @asynccontextmanager
-    async def transaction(self) -> AsyncGenerator[UnitOfWork, None]:
+    async def transaction(self) -> AsyncGenerator[UnitOfWork]:
         """Yield a transaction for a handler on another broker: the test's, if it has given one."""
         async with (
             super().transaction() if self._fake_broker.transaction is None else self.provided_transaction(()) as unit
@@ -282,7 +282,7 @@ class FakeConnection(MemoryConnection, SharedLogConnection, JournalStore):
             yield unit
 
     @asynccontextmanager
-    async def provided_transaction(self, deliveries: Sequence[Delivery]) -> AsyncGenerator[_ProvidedUnit, None]:
+    async def provided_transaction(self, deliveries: Sequence[Delivery]) -> AsyncGenerator[_ProvidedUnit]:
         """Yield a unit of work that wraps the test's transaction.
 
         The test's transaction commits first, and only then are the unit's messages published. It rolls back unless the
@@ -342,7 +342,7 @@ class _FakeSource(Source):
         return self._inner.health()
 
     @asynccontextmanager
-    async def transaction(self, deliveries: Sequence[Delivery]) -> AsyncGenerator[UnitOfWork, None]:
+    async def transaction(self, deliveries: Sequence[Delivery]) -> AsyncGenerator[UnitOfWork]:
         async with self._connection.provided_transaction(deliveries) as unit:
             yield unit
         if unit.should_commit:

@@ -478,7 +478,7 @@ class _Sandbox:
             await await_in_loop(self._process_host.loop, self._process_host.close())
 
     @contextmanager
-    def sharing_records(self, app: App) -> Generator[None, None, None]:
+    def sharing_records(self, app: App) -> Generator[None]:
         """Let a test read the same jobs inside the test app of `app` and outside."""
         with ExitStack() as stack:
             for name, named in ORIGINAL_BROKERS[app].items():
@@ -643,7 +643,7 @@ def sandbox() -> _Sandbox:
 
 
 @asynccontextmanager
-async def host_other_apps(app: App, always: bool, is_live: bool) -> AsyncGenerator[None, None]:
+async def host_other_apps(app: App, always: bool, is_live: bool) -> AsyncGenerator[None]:
     """Within the context, let other apps publish to the brokers of `app`, which runs in a test app.
 
     Under Django's tests, or if `always` is true, this applies to all apps. Otherwise it applies only to web apps,
@@ -668,7 +668,7 @@ async def host_other_apps(app: App, always: bool, is_live: bool) -> AsyncGenerat
 
 
 @asynccontextmanager
-async def _hosting_web_apps(app: App, is_live: bool) -> AsyncGenerator[None, None]:
+async def _hosting_web_apps(app: App, is_live: bool) -> AsyncGenerator[None]:
     """Within the context, let web apps publish to the brokers of `app`."""
     host = _WebAppHost(app, is_live)
     hosts = sandbox().web_app_hosts

@@ -37,7 +37,7 @@ def _uses_django() -> bool:
 
 
 @contextmanager
-def route_thread_sensitive_calls(executor: Executor, loop: asyncio.AbstractEventLoop) -> Generator[None, None, None]:
+def route_thread_sensitive_calls(executor: Executor, loop: asyncio.AbstractEventLoop) -> Generator[None]:
     """Within the context, run the ``sync_to_async`` calls that are made in `loop` on `executor`.
 
     asgiref does the same for a thread that waits in ``async_to_sync``. Here it sends Django's ORM calls to the test's
@@ -55,7 +55,7 @@ def route_thread_sensitive_calls(executor: Executor, loop: asyncio.AbstractEvent
 
 
 @contextmanager
-def as_worker_thread(loop: asyncio.AbstractEventLoop) -> Generator[None, None, None]:
+def as_worker_thread(loop: asyncio.AbstractEventLoop) -> Generator[None]:
     """Make ``anyio.from_thread`` in this thread call into `loop`.
 
     Afterwards neither anyio nor asgiref remembers that loop.
@@ -70,7 +70,7 @@ def as_worker_thread(loop: asyncio.AbstractEventLoop) -> Generator[None, None, N
 
 
 @contextmanager
-def _restore_on_exit(thread_local: object) -> Generator[None, None, None]:
+def _restore_on_exit(thread_local: object) -> Generator[None]:
     """Restore the attributes of `thread_local` when the context ends."""
     saved = dict(vars(thread_local))
     try:
@@ -81,7 +81,7 @@ def _restore_on_exit(thread_local: object) -> Generator[None, None, None]:
 
 
 @contextmanager
-def transactions_as_in_a_worker() -> Generator[None, None, None]:
+def transactions_as_in_a_worker() -> Generator[None]:
     """Make Django's transactions in the block behave as they do in a worker process, although a test runs them.
 
     - Django's ``TestCase`` never commits, so it holds back ``on_commit`` hooks. The hooks of the block run at its end

@@ -43,7 +43,7 @@ class AnyioShield:
             self._scope = None
 
     @contextmanager
-    def suspend(self, scope_around: Callable[[object], object]) -> Generator[None, None, None]:
+    def suspend(self, scope_around: Callable[[object], object]) -> Generator[None]:
         """Leave the shield for a block, and enter it again afterwards.
 
         anyio requires a scope to be left in the task that entered it. But the block may end in another task or scope

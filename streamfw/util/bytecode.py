@@ -21,7 +21,7 @@ from .functions import function_of
 
 _CALL_OPCODES: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
 _COROUTINE_OR_GENERATOR_FLAGS: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-_LOAD_OPCODES: Final = ("LOAD_FAST", "LOAD_DEREF")  # Later versions of Python have variants with longer names.
+_LOAD_OPCODES: Final = ("LOAD_FAST", "LOAD_DEREF")  # They have variants with longer names.
 
 
 def may_not_await_second_argument(function: Callable[..., Any]) -> bool:
@@ -33,7 +33,7 @@ def may_not_await_second_argument(function: Callable[..., Any]) -> bool:
         return False
     try:
         names = list(signature_of(function).parameters)
-    except (TypeError, ValueError, NameError):  # The signature cannot be read.
+    except TypeError, ValueError:  # The signature cannot be read.
         return False
     return len(names) > 1 and _has_unawaited_call(code, names[1])
 
@@ -66,9 +66,7 @@ def returns_only_none(function: Callable[..., Any]) -> bool:
 def _returns_are_none(code: CodeType) -> Iterator[bool]:
     """Yield for each return whether it surely returns None."""
     for instruction, following in pairwise(dis.get_instructions(code)):
-        if following.opname == "RETURN_CONST":  # since Python 3.12
-            yield following.argrepr == "None"
-        elif following.opname == "RETURN_VALUE":
+        if following.opname == "RETURN_VALUE":
             # After a jump, the value may come from elsewhere, as in `return a if b else None`.
             yield not following.is_jump_target and "_CONST" in instruction.opname and instruction.argrepr == "None"
 

@@ -18,9 +18,8 @@ RECANCEL_SECONDS: Final = 2.0  # The time until a task is cancelled again. The t
 async def ended(tasks: Iterable[asyncio.Task[Any]], *, timeout: float | None = None) -> None:
     """Cancel tasks and wait until they have ended, at most `timeout` seconds. Their exceptions are not raised here.
 
-    They may be cancelled several times, because a cancellation can be lost. On Python 3.11, `asyncio.wait_for` may
-    return the result instead (bpo-37658), and some drivers drop a cancellation while they clean up. A task with a loop
-    would then run for ever.
+    They may be cancelled several times, because some drivers drop a cancellation while they clean up. A task with a
+    loop would then run for ever.
     """
     loop = asyncio.get_running_loop()
     deadline = None if timeout is None else loop.time() + timeout

@@ -77,6 +77,6 @@ def _is_our_backend(backend: object) -> bool:
         return True
     try:
         classes = resolve_name(str(backend)).__mro__
-    except (ImportError, AttributeError, ValueError):  # Django itself reports a wrong path
+    except ImportError, AttributeError, ValueError:  # Django itself reports a wrong path
         return False
     return any(cls.__module__.startswith(TASK_BACKEND.removesuffix("Backend")) for cls in classes)

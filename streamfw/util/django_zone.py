@@ -15,7 +15,7 @@ def zone_other_than_utc() -> str | None:
     year = datetime.now(UTC).year
     try:
         zone = ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         return None
     # January and July, for summer time on both hemispheres.
     return name if any(datetime(year, month, 1, tzinfo=zone).utcoffset() for month in (1, 7)) else None

@@ -44,7 +44,7 @@ def location_of(handler: Callable[..., Any]) -> str:
     code = getattr(inspect.unwrap(function_of(handler)), "__code__", None)
     try:
         return "" if code is None else f"{os.path.relpath(code.co_filename)}:{code.co_firstlineno}"
-    except (ValueError, OSError):  # on another drive, or the working directory is gone
+    except ValueError, OSError:  # on another drive, or the working directory is gone
         return ""
 
 

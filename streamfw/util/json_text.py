@@ -27,7 +27,7 @@ def indent_json(encoded: bytes) -> str | None:
         if depth > _ALWAYS_INDENTED_DEPTH and depth * len(compact) > _MAX_DEPTH_TIMES_BYTES:
             return compact.decode()
         return msgspec.json.format(compact, indent=2).decode()
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # the last one: nested too deeply
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:  # the last one: nested too deeply
         return None
 
 

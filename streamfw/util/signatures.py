@@ -1,39 +1,31 @@
 """Reads the signatures and annotations of users' functions.
 
-Python 3.14 evaluates annotations when they are read (PEP 649), so a name that is imported only under ``TYPE_CHECKING``
+Python evaluates annotations when they are read (PEP 649), so a name that is imported only under ``TYPE_CHECKING``
 would raise `NameError` in `inspect.signature`. Here such a name becomes a `ForwardRef`.
 """
 
 from __future__ import annotations
 
 import inspect
-import sys
 import typing
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
-
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
 
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return the signature. Raises what `inspect.signature` raises, except `NameError`."""
-    if sys.version_info >= (3, 14):
-        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function, follow_wrapped=follow_wrapped)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
 
 def hints_of(function: Callable[..., object]) -> dict[str, Any]:
-    """Return the evaluated annotations, with the markers of `Annotated`. Evaluating may raise anything, and before
-    Python 3.14 also `NameError`."""
-    if sys.version_info >= (3, 14):
-        return typing.get_type_hints(function, include_extras=True, format=Format.FORWARDREF)
-    return typing.get_type_hints(function, include_extras=True)
+    """Return the evaluated annotations, with the markers of `Annotated`. Evaluating may raise anything."""
+    return typing.get_type_hints(function, include_extras=True, format=Format.FORWARDREF)
 
 
 def undefined_name_in(hint: object, function: Callable[..., object]) -> str | None:
     """Return the first name in an annotation of `function` that `hints_of` could not evaluate, or None."""
-    if sys.version_info >= (3, 14) and isinstance(hint, typing.ForwardRef):
+    if isinstance(hint, typing.ForwardRef):
         names = None if hint.__forward_module__ else getattr(inspect.unwrap(function), "__globals__", None)
         try:
             # A recursive alias leaves a `ForwardRef` too, so only a failed evaluation shows an undefined name.

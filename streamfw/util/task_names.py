@@ -47,7 +47,7 @@ def arguments_in(head: bytes) -> bytes:
         call = json.loads(head)
         parts = [json.dumps(value, ensure_ascii=False) for value in call["args"]]
         parts += [f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in call["kwargs"].items()]
-    except (ValueError, LookupError, AttributeError, TypeError, RecursionError):
+    except ValueError, LookupError, AttributeError, TypeError, RecursionError:
         # Cut off the task's name, and the empty list if there are no positional arguments.
         return _BODY_START.sub(b"", head, count=1).removeprefix(b'],"kwargs":')
     return ", ".join(parts).encode(errors="backslashreplace")

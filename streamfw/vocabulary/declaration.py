@@ -296,7 +296,7 @@ def subscriber(source: str | object, /, *more: Never, **options: Unpack[Subscrib
         declaration = declare(handler, source, options)
         try:
             vars(handler).setdefault(ATTRIBUTE, []).append(declaration)
-        except (TypeError, AttributeError):
+        except TypeError, AttributeError:
             text = f"@subscriber marks a function, not {handler!r}"
             if isinstance(handler, type):
                 text += f": mark a method, and give the app that of an instance, as in App({handler.__name__}().handle)"

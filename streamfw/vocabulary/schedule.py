@@ -226,7 +226,7 @@ class Cron(Schedule):
         mistakes = super().mistakes()
         try:
             ZoneInfo(self.tz)
-        except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
+        except ZoneInfoNotFoundError, ValueError, TypeError, OSError:
             if available_timezones():
                 mistakes.append(f"tz={self.tz!r} is no time zone of this machine; Europe/Berlin is one")
             else:

@@ -225,7 +225,7 @@ def _resolve_for_batch(batch: MessageBatch, calls: _Calls, result: object) -> ob
         return as_partial_failure(failures)
     try:
         own_answers = read(result, len(batch.messages))
-    except (TypeError, IndexError):  # a value that gives no outcomes
+    except TypeError, IndexError:  # a value that gives no outcomes
         return as_partial_failure(failures)
     for index, own_answer in enumerate(own_answers):
         if own_answer is not SUCCESS:

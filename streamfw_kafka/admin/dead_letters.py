@@ -112,7 +112,7 @@ class KafkaDeadLetters(DeadLetters):
         )
         return matches[:limit]
 
-    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+    async def _pages(self) -> AsyncGenerator[Sequence[Message]]:
         """Yield all dead letters in pages. The partitions are read alternately, so the pages are not sorted."""
         is_of_group = self._record_filter(None)
         async with reading(self._cluster.nodes, await self._stored_spans()) as reader:

@@ -93,7 +93,7 @@ async def fetch_full_id(cluster: Cluster, topic: str) -> str:
     """
     try:
         response = await cluster.nodes.send_request(_TopicIdRequest(topic), f"asking for the id of topic {topic!r}")
-    except (NotImplementedError, BrokerError):
+    except NotImplementedError, BrokerError:
         return ""
     if response.error_code or not (response.high or response.low):
         return ""

@@ -519,7 +519,7 @@ class KafkaTransaction(UnitOfWork):
             return
         try:
             await self.connection.abort_transaction()
-        except (KafkaError, IllegalOperation, AssertionError):
+        except KafkaError, IllegalOperation, AssertionError:
             self._transactions.discard(self._partition.tp)
 
     async def __aexit__(

@@ -266,7 +266,6 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         """
         known_texts = texts or {}
         request = {tp: OffsetAndMetadata(offset, known_texts.get(tp, "")) for tp, offset in offsets.items()}
-        # Not asyncio.wait_for, which creates a task on Python 3.11. A rebalance could start before that task does.
         async with asyncio.timeout(seconds):
             await self._coordinator._do_commit_offsets(None, request)
 

@@ -41,7 +41,7 @@ class NatsDeadLetters(DeadLetters):
 
     async def _portions(
         self, ids: Sequence[str] | None, size: int = _PORTION_SIZE
-    ) -> AsyncGenerator[dict[int, Message], None]:
+    ) -> AsyncGenerator[dict[int, Message]]:
         """Yield the dead letters in portions of `size`, each a dictionary by stream sequence. The last portion may be
         empty.
 
@@ -74,7 +74,7 @@ class NatsDeadLetters(DeadLetters):
         async with aclosing(self._portions(None, limit)) as portions:
             return [*(await anext(portions)).values()][:limit]
 
-    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+    async def _pages(self) -> AsyncGenerator[Sequence[Message]]:
         async with aclosing(self._portions(None)) as portions:
             async for portion in portions:
                 yield [*portion.values()]

@@ -57,7 +57,7 @@ class GroupRemoval:
         self._subscription = subscription
         self._removal = removal
 
-    async def portions(self) -> AsyncGenerator[Portion, None]:
+    async def portions(self) -> AsyncGenerator[Portion]:
         """Remove the messages in portions, and yield the ids of each portion.
 
         A last portion may report how many messages stay because processes have claimed them. The unread messages go

@@ -161,18 +161,18 @@ class GroupSnapshot:
             message.attempt = entry.value.attempt
         return is_for(message, self.group.durable)
 
-    async def between(self, after: int, last: int) -> AsyncGenerator[tuple[int, Message], None]:
+    async def between(self, after: int, last: int) -> AsyncGenerator[tuple[int, Message]]:
         """Yield the group's messages with sequences above `after` and up to `last`."""
         async for stored in self.group.jetstream.scan(self.group.stream, self.info.config.filters, after, last):
             if self._prepare(stored.seq, message := stored.to_message(self.group.stream)):
                 yield stored.seq, message
 
-    def unread(self) -> AsyncGenerator[tuple[int, Message], None]:
+    def unread(self) -> AsyncGenerator[tuple[int, Message]]:
         """Yield the messages that were never delivered."""
         # To the end, or nothing.
         return self.between(self.info.delivered.stream_seq, 2**63 if self.info.num_pending else 0)
 
-    def delivered(self) -> AsyncGenerator[tuple[int, Message], None]:
+    def delivered(self) -> AsyncGenerator[tuple[int, Message]]:
         """Yield the delivered messages that may be unfinished.
 
         Finished messages may be among them, because the stream keeps a message while another group needs it.
@@ -252,7 +252,7 @@ class GroupSnapshot:
         return len(changed)
 
 
-async def _take_first(items: AsyncGenerator[tuple[int, Message], None], limit: int) -> list[tuple[int, Message]]:
+async def _take_first(items: AsyncGenerator[tuple[int, Message]], limit: int) -> list[tuple[int, Message]]:
     """Return up to `limit` items of a generator, and close it."""
     taken: list[tuple[int, Message]] = []
     async with aclosing(items):

@@ -190,7 +190,7 @@ class PostgresDeadLetters(DeadLetters):
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message]:
         return await self._read_letters("find", message_ids, None)
 
-    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+    async def _pages(self) -> AsyncGenerator[Sequence[Message]]:
         """Yield all dead letters in pages, the oldest first, without copies."""
         consumers = await self._read_consumer_ids()
         ids: set[int] = set()

@@ -253,7 +253,7 @@ class DeadRows(DeadLetters):
         sql = await _table_sql(self._connection, self._reader.table)
         return await self._read_letters(sql, _dead_condition(sql), limit)
 
-    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+    async def _pages(self) -> AsyncGenerator[Sequence[Message]]:
         sql = await _table_sql(self._connection, self._reader.table)
         id_columns = ", ".join(f"{column}::text" for column in sql.ids)
         ids = await self._connection.fetch(

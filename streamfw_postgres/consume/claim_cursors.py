@@ -155,7 +155,7 @@ class ClaimCursors:
         """Set the cursors before the lowest available id of each priority, which a tick has found."""
         self.may_have_skipped_rows = False
         # In reverse order, so that the lowest turn is applied last, and wins.
-        for priority, position in map(range_and_position, reversed(priorities), reversed(lowest_ids)):
+        for priority, position in map(range_and_position, reversed(priorities), reversed(lowest_ids), strict=False):
             if self._may_track(priority):
                 if position <= self._current.get(priority, 0):
                     self._taken_by_others = 0

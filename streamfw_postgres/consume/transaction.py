@@ -310,7 +310,7 @@ class HandlerTransaction(SettlingTransaction[PostgresDelivery]):
             script = [chain, _SHORT_LOCK_TIMEOUT_SQL, *self._delete_and_mark_script(following, marks, chained=True)]
         try:
             status = await run_script(self.link, script, self._prepared)
-        except (asyncpg.InFailedSQLTransactionError, asyncpg.InvalidCursorNameError):
+        except asyncpg.InFailedSQLTransactionError, asyncpg.InvalidCursorNameError:
             return "ROLLBACK"  # the handler's transaction had failed or ended
         except asyncpg.PostgresError as error:
             # No new transaction, so the commit may have failed.

@@ -123,7 +123,7 @@ async def embedded(
     settings: Mapping[str, str] | None = None,
     start_timeout: float = 120.0,
     stop_timeout: float = 30.0,
-) -> AsyncGenerator[EmbeddedServer, None]:
+) -> AsyncGenerator[EmbeddedServer]:
     """Use the server in `path`, and start it if necessary. The last user stops it.
 
     `user` is the account for a new server if this process is root. `settings` are added to the default ones. The values

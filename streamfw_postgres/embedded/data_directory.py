@@ -65,7 +65,7 @@ def _check_data_directory(programs: ServerPrograms, data: Path) -> None:
         )
     try:
         version = (data / "PG_VERSION").read_text(encoding="ascii", errors="replace").strip()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise EmbeddedError(
             f"{data} is not a Postgres data directory (no PG_VERSION): move it away, or use another directory"
         ) from None

@@ -124,7 +124,7 @@ def is_alive(pid: int) -> bool:
     try:
         # The state follows the program's name, which is in parentheses. Z is a zombie, and X a dead process.
         return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[0] not in "ZX"
-    except (FileNotFoundError, IndexError, ProcessLookupError):
+    except FileNotFoundError, IndexError, ProcessLookupError:
         return not WORKING_DIRECTORY.exists()  # without /proc, trust `os.kill`
 
 

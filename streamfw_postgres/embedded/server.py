@@ -238,7 +238,7 @@ class PostgresServer:
         """Return the pid and the status in ``postmaster.pid``, as far as they are written."""
         try:
             lines = (self.data / "postmaster.pid").read_text(encoding="utf-8", errors="replace").splitlines()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None, ""
         pid = int(lines[0]) if lines and lines[0].strip().isdecimal() else None
         return pid, lines[7].strip() if len(lines) > 7 else ""  # the status is the eighth line

@@ -20,7 +20,7 @@ from anyio import CancelScope, CapacityLimiter
 
 from streamfw.errors import BrokerRefused
 
-Steps: TypeAlias = Generator[float, None, None]
+Steps: TypeAlias = Generator[float]
 
 POLL_SECONDS = 0.005
 """Seconds between two checks of a lock or a server's state."""

@@ -98,7 +98,7 @@ class OpenLog(ReadableLog):
         scan_starts = [positions.get(partition, 0) for partition in range(self.table.partitions)]
         ((starts, ends, hashes, due, paused, keep),) = await self.table.fetch(_SURVEY, scan_starts, most)
         survey = Survey(list(zip(starts, ends, strict=True)), paused=paused)
-        for first, key_hashes in zip(map(max, starts, scan_starts), hashes, strict=True):
+        for first, key_hashes in zip(map(max, starts, scan_starts, strict=False), hashes, strict=True):
             if key_hashes:
                 survey.scans.append(Scan(first, first + len(key_hashes) // 8, key_hashes))  # 8 bytes per hash
         # If `due` is not positive and nothing was scanned, due rows have stayed in the intake because another

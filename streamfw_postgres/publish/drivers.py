@@ -100,7 +100,7 @@ def _wrap_asyncpg(connection: Any) -> DriverConnection:
         # A str is the path of a Unix socket, which ends with the port.
         host, port = server.rsplit("/.s.PGSQL.", 1) if isinstance(server, str) else server
         return DriverConnection(fetch, (host, int(port), database), connection.execute)
-    except (AttributeError, ValueError):
+    except AttributeError, ValueError:
         return DriverConnection(fetch, None)
 
 

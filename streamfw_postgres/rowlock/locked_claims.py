@@ -330,7 +330,7 @@ class HandlerClaimConnection(ClaimConnection):
         return limit_reached("Postgres", self.limits, self._began_at) if is_ended(self.connection) else None
 
     @contextmanager
-    def deadline(self) -> Generator[None, None, None]:
+    def deadline(self) -> Generator[None]:
         """Limit our own statements: the connection is ended if it does not reply in time."""
         timer = self.pool.deadline(self.connection)
         try:

@@ -111,7 +111,7 @@ class FailoverWatch:
                     return []
                 physical = [name for name, *_ in await connection.fetch(_PHYSICAL_SLOTS)]
                 copies = {name: tuple(state) for name, *state in await connection.fetch(_SLOT_COPIES, slots)}
-        except (BrokerError, TimeoutError):
+        except BrokerError, TimeoutError:
             return [f"host {host} of the URL cannot be asked whether it has the slot"]
         finally:
             await connection.close()

@@ -230,7 +230,7 @@ def _read_values(data: bytes, offset: int, count: int) -> tuple[list[Any], int]:
             else:
                 raise ValueError(f"a column has the unknown format {chr(type_code)!r}")
         data[offset - 1]  # the last value has to end within the row
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         raise ValueError("a row ends early") from None
     return values, offset
 

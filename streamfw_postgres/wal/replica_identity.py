@@ -200,5 +200,5 @@ async def verify_writes(
                     f"Postgres: table {table.name} was not published, because its writes would fail: "
                     f"{' '.join(str(error).split())}"
                 ) from error
-            except (asyncpg.SyntaxOrAccessError, asyncpg.IntegrityConstraintViolationError, asyncpg.DataError):
+            except asyncpg.SyntaxOrAccessError, asyncpg.IntegrityConstraintViolationError, asyncpg.DataError:
                 pass  # The statement fails for another reason, so the check of the catalog has to suffice.

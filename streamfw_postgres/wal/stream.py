@@ -348,7 +348,7 @@ class ReplicationStream(asyncio.Protocol):
                 self._send(b"c", b"")  # CopyDone
             self._send(b"X", b"")  # Terminate
             await self._wait_for_hangup()
-        if not self._transport.is_closing():  # a second close breaks a TLS transport on Python 3.11
+        if not self._transport.is_closing():  # a second close breaks a TLS transport
             self._transport.close()
         await asyncio.wait({self._disconnected}, timeout=_CLOSE_TIMEOUT)
         self._connection.terminate()

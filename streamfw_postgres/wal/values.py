@@ -109,7 +109,7 @@ def _compact_json(raw: bytes) -> bytes:
     """Return JSON on one line, with every digit of its numbers."""
     try:
         return msgspec.json.format(raw, indent=-1)
-    except (msgspec.DecodeError, RecursionError):  # The server has validated it, so it is passed on as it is.
+    except msgspec.DecodeError, RecursionError:  # The server has validated it, so it is passed on as it is.
         return raw
 
 
@@ -196,7 +196,7 @@ def microseconds_of(raw: bytes, days_per_year: float, days_per_month: float) -> 
 def _interval_text(raw: bytes) -> Any:
     try:
         return msgspec.to_builtins(_interval(raw))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return _text(raw)
 
 

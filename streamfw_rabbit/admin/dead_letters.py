@@ -318,7 +318,7 @@ class RabbitDeadLetters(DeadLetters):
             taken = [] if browser is None else await browser.take(limit)
         return [message_of(self._name, message) for message in taken]
 
-    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+    async def _pages(self) -> AsyncGenerator[Sequence[Message]]:
         """Yield the dead letters in pages.
 
         The dead letters of earlier pages stay unacknowledged, so that they are not taken again. All return to the queue

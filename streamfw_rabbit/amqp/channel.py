@@ -151,15 +151,11 @@ class Receipts:
     The caller creates the receipts with one slot per message, and passes them to `Channel.publish` with the message's
     index. Each slot of `results` is `OPEN` until it gets a `PublishResult`. Only the first result for an index counts.
     The group is complete when every index has a result. It uses one future per group, not per message.
-
-    Callers that create many receipts can pass the running `loop`, because looking it up costs a system call before
-    Python 3.12.
     """
 
-    __slots__ = ("_loop", "_waiter", "pending_count", "results")
+    __slots__ = ("_waiter", "pending_count", "results")
 
-    def __init__(self, count: int = 1, loop: asyncio.AbstractEventLoop | None = None) -> None:
-        self._loop = loop
+    def __init__(self, count: int = 1) -> None:
         self.results: list[PublishResult] = [OPEN] * count
         self.pending_count = count
         """How many indexes have no result yet."""
@@ -195,7 +191,7 @@ class Receipts:
 
     def new_waiter(self) -> asyncio.Future[None]:
         """Return a future that resolves when all results are there. Only the last returned future counts."""
-        waiter = (self._loop or asyncio.get_running_loop()).create_future()
+        waiter = asyncio.get_running_loop().create_future()
         self._waiter = waiter
         return waiter
 

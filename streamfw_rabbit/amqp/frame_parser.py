@@ -120,7 +120,7 @@ class FastDelivery(RawDelivery):
         """Return the exchange or routing key at `offset`. As in `frame_reader`, it is empty if it cannot be decoded."""
         try:
             return self._method[offset + 1 : offset + 1 + self._method[offset]].decode()
-        except (UnicodeDecodeError, IndexError):
+        except UnicodeDecodeError, IndexError:
             return ""
 
     @property

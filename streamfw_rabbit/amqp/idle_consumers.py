@@ -212,7 +212,7 @@ class _Amqp10Consumers:
                 size = int.from_bytes(head[:4])
                 if size != 8 and not head.startswith(b"AMQP"):  # skips heartbeats and protocol headers
                     return await self._reader.readexactly(size - 8) if 8 < size <= _FRAME_MAX else b""
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return b""
 
 

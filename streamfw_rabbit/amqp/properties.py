@@ -182,7 +182,7 @@ def _encode_octet(name: str, value: int) -> bytes:
 def _encode_timestamp(value: float) -> bytes:
     try:
         return _INT64.pack(int(value))
-    except (struct.error, OverflowError, ValueError):
+    except struct.error, OverflowError, ValueError:
         raise ValueError(f"timestamp={value!r} is not a number of seconds since 1970") from None
 
 

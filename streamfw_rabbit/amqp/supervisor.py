@@ -305,7 +305,7 @@ class ConnectionSupervisor:
         except BrokerRefused as error:
             self._refusals[host] = error
             raise
-        except (BrokerError, asyncio.CancelledError):
+        except BrokerError, asyncio.CancelledError:
             raise
         except Exception as error:
             # Not an error of connecting: our frames do not work with this version of aiormq or this event loop.

@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, cast
 
 from aiormq.connection import TransportFactory
@@ -67,8 +66,7 @@ class SocketProtocol(asyncio.StreamReaderProtocol):
 
     def abort(self) -> None:
         if self.transport is not None:
-            with suppress(AttributeError):  # from the TLS of early Python 3.11, after aiormq has closed it twice
-                self.transport.abort()
+            self.transport.abort()
 
 
 class SocketFactory(TransportFactory):

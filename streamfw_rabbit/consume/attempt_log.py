@@ -407,7 +407,7 @@ class AttemptLog:
             if live_records := _without_expired({name: record for name, record in records.items() if record.count}):
                 async with asyncio.timeout(_TIMEOUT_SECONDS / 2):
                     await self._publish_page(live_records)
-        except (BrokerError, TimeoutError):
+        except BrokerError, TimeoutError:
             return False
         return True
 

@@ -143,7 +143,7 @@ class RetryPublisher:
             if self._keeps_routing_key:  # in `CC`, and in ``x-death`` for each rung
                 max_size -= (RUNG_COUNT + 1) * len(delivery.routing_key.encode())
             return properties_fit(_content.encode(properties, MAX_DELAY_SECONDS), max_size)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return False
 
     def _copy_properties(self, delivery: RabbitDelivery, seconds: int, remaining: int, attempt: int) -> Properties:

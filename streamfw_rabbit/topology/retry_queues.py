@@ -150,7 +150,7 @@ class RetryLadder:
         try:
             async with declarer.declarations(f"leading the retry queues {self.name!r} to their end") as channel:
                 await self._bind(channel, self.name)
-        except (NotFound, AccessRefused):
+        except NotFound, AccessRefused:
             pass
 
     def invalidate(self) -> None:

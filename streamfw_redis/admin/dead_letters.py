@@ -60,7 +60,7 @@ class RedisDeadLetters(DeadLetters):
         """See `DeadLetters.list`."""
         return [dead_letter async for _, dead_letter in self._scan(None, limit)]
 
-    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+    async def _pages(self) -> AsyncGenerator[Sequence[Message]]:
         page = []
         async for _, dead_letter in self._scan(None):
             page.append(dead_letter)

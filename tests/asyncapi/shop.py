@@ -75,12 +75,12 @@ class Keywords(TypedDict):
 @dataclasses.dataclass
 class Tree:
     name: str
-    children: "list[Tree]"
+    children: list[Tree]
 
 
 class Customer(pydantic.BaseModel):
     full_name: str = pydantic.Field(alias="fullName", min_length=1)
-    friend: "Customer | None" = None
+    friend: Customer | None = None
     size: Size = pydantic.Field(Size.SMALL, description="Of the shirt.")
     position: tuple[int, str] = (0, "")
 

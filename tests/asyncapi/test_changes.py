@@ -46,7 +46,7 @@ def model(kind):
 @dataclasses.dataclass
 class Forest:
     name: int
-    children: "list[Forest]"
+    children: list[Forest]
 
 
 def changes(old, new):

@@ -395,7 +395,6 @@ def test_each_promise_has_a_test() -> None:
     assert {test.check.promise for test in tests} - {None} == PROMISES.keys()
 
 
-@pytest.mark.usefixtures("parses_source")
 def test_no_test_passes_by_returning_at_once() -> None:
     """A test that has nothing to check must be skipped. An early return follows a check in its own block."""
     for name in [name for name in dir(BrokerConformance) if name.startswith("test_")]:

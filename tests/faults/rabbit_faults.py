@@ -242,7 +242,7 @@ async def _greets(facts: Rabbit) -> bool:
     try:
         writer.write(GREETING)
         return await asyncio.wait_for(reader.read(1), 1.0) == b"\x01"
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False
     finally:
         writer.close()

@@ -179,7 +179,6 @@ def causes_of_the_combinations():
     return {one.value for one in found if isinstance(one, ast.Constant) and isinstance(one.value, str)}
 
 
-@pytest.mark.usefixtures("parses_source")
 def test_the_page_lists_the_causes_that_the_oracles_accept():
     accepted = causes_of_the_combinations()
     accepted |= set(typing.get_args(rebalance_oracle.Cause)) - {"moved"}

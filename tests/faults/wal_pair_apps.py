@@ -157,7 +157,7 @@ class Service:
                         raise PublishError("the publisher does not run")
                     body = {"operation": "publish", "after": {"key": key, "number": self._number}}
                     await self._publisher.app.publish("t", body, key=str(key), using=connection)
-        except (PublishError, BrokerError):
+        except PublishError, BrokerError:
             return None
         finally:
             await connection.close()

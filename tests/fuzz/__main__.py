@@ -78,7 +78,7 @@ def fuzz(name, seconds):
         if codec and draw.random() < 0.6:
             try:
                 return (head + gap + codec.encode(_changed(codec.decode(body), draw)))[:most]
-            except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError):
+            except msgspec.MsgspecError, ValueError, OverflowError, RecursionError:
                 pass
         return atheris.Mutate(data, most)
 

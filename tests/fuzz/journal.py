@@ -43,7 +43,7 @@ def parse(data):
     try:
         snapshot, rows = DOCUMENT.decode(data[2:], type=tuple[msgspec.Raw, list[tuple[int, msgspec.Raw]]])
         stored = Stored(seal(bytes(snapshot)), [(at % 2**52, seal(bytes(row))) for at, row in rows])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         stored = Stored(data, []) if len(data) % 2 else Stored(b"", [(0, seal(data))])
     asyncio.run(_load(stored))
 

@@ -16,7 +16,7 @@ def send(names, delay):
 """
 
 
-def test_the_mutants_of_a_function(tmp_path, monkeypatch, parses_source):
+def test_the_mutants_of_a_function(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "planted", planted)
     (tmp_path / "shop.py").write_text(SOURCE)
     mutants = plant(tmp_path, seed=1, count=9, areas={"shop": ["*.py"]})

@@ -249,7 +249,7 @@ async def test_the_rights_that_an_error_names_are_enough(mysql_server, mysql, ur
 
 def test_verify_ca_accepts_certificates_that_the_strict_checks_of_python_refuse(monkeypatch):
     context = ssl.create_default_context()
-    context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # Python's default
     monkeypatch.setattr(ssl, "create_default_context", lambda cafile: context)
     tls = Login(parse_settings(f"{NOWHERE}?ssl_mode=verify_ca"))._tls_context()
     assert tls.verify_mode == ssl.CERT_REQUIRED and not tls.verify_flags & ssl.VERIFY_X509_STRICT

@@ -31,7 +31,7 @@ async def test_a_new_leader_is_an_outage_and_uses_no_attempt(own_nats_cluster, o
             async def is_accepted(number=number):
                 try:
                     return await app.publish("orders", number, key="k")
-                except (Unavailable, OutcomeUnknown):
+                except Unavailable, OutcomeUnknown:
                     return None
 
             await eventually(is_accepted)

@@ -19,7 +19,6 @@ from tests import public_names
 URL = "nats://127.0.0.1:1"
 
 
-@pytest.mark.usefixtures("parses_source")
 def test_it_imports_only_current_public_names():
     current = {line.path for line in public_names.lines()}
     imported = set()

@@ -573,7 +573,7 @@ async def test_a_reply_has_the_return_type_of_the_handler():
         return Order(number)
 
     @subscriber("hidden")
-    async def hidden(number: int) -> "OnlyForTypeCheckers": ...  # noqa: F821
+    async def hidden(number: int) -> OnlyForTypeCheckers: ...  # noqa: F821
 
     async with App(find, ping, untyped, broker="memory://").running() as app:
         assert await app.request(find, 7) == Order(7)

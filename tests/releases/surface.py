@@ -15,7 +15,7 @@ import warnings
 def parameters(value):
     try:
         found = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError, NameError):  # the last: a Struct with a type that is imported for checkers only
+    except TypeError, ValueError, NameError:  # the last: a Struct with a type that is imported for checkers only
         return None
     return [[one.name, one.kind.name, one.default is not one.empty] for one in found]
 
@@ -38,7 +38,7 @@ def describe(paths):
     for path in paths:
         try:
             found[path] = parameters(pkgutil.resolve_name(path))
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             continue
     return found
 

@@ -64,7 +64,7 @@ async def test_a_former_owner_changes_no_row(table):
     assert not await source._table.renew(rows)
     assert not await source._table.find_owned(rows)
     outcomes = [Retry(60), Retry(60, counted=False), RELEASE, DeadLetter("late")]
-    errors = await source.settle(list(map(Settlement, rows, outcomes)))
+    errors = await source.settle(list(map(Settlement, rows, outcomes, strict=False)))
     assert [type(error) for error in errors] == [LeaseLost] * 4
     assert await table.db.sql(everything) == before
 
@@ -79,7 +79,7 @@ async def test_the_outcome_of_a_lost_delivery_leaves_the_next_one_open(table):
     source.wake()
     new = await fetch(source)
     assert numbers(new) == [1, 2, 3]
-    errors = await source.settle(list(map(Settlement, old, [Retry(60), RELEASE, DeadLetter("late")])))
+    errors = await source.settle(list(map(Settlement, old, [Retry(60), RELEASE, DeadLetter("late")], strict=False)))
     assert [type(error) for error in errors] == [LeaseLost] * 3
     await table.end_lease(*new)
     await renew(source)

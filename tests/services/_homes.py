@@ -130,7 +130,7 @@ def _remove_if_unused(home: Path) -> None:
         finally:
             run(service.leave())
         home.parent.rmdir()
-    except (EmbeddedError, OSError):
+    except EmbeddedError, OSError:
         pass  # it starts or stops just now: it is somebody's
 
 

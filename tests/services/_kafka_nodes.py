@@ -224,7 +224,7 @@ class Node:
             if process.status() == psutil.STATUS_ZOMBIE:
                 return None if has_ended(process) else process
             return process if str(self.settings) in process.cmdline() else None  # else the number is another's now
-        except (OSError, ValueError, psutil.Error):
+        except OSError, ValueError, psutil.Error:
             return None
 
     def responds(self) -> bool:

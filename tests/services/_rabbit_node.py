@@ -247,7 +247,7 @@ class Node:
         process = self.process()
         try:
             evaluate(self.home, "spawn(fun() -> rabbit:stop_and_halt() end)", timeout=2.0)
-        except (OSError, RabbitServerError):
+        except OSError, RabbitServerError:
             self.signal(signal.SIGTERM)
         end = time.monotonic() + _STOP
         while process is not None and not has_ended(process):
@@ -291,7 +291,7 @@ class Node:
             # It shows no environment for a moment when it becomes the next program on the way to Erlang.
             ours = process.environ().get("HOME", str(self.home)) == str(self.home)
             return process if ours and process.status() != psutil.STATUS_ZOMBIE else None
-        except (OSError, ValueError, psutil.Error):
+        except OSError, ValueError, psutil.Error:
             return None
 
     def processes(self) -> list[psutil.Process]:

@@ -71,7 +71,7 @@ class MySql:
         connect = partial(pymysql.connect, host=self.host, port=self.port, **{"autocommit": True, **login, **options})
         try:
             return connect(ssl_disabled=True)
-        except (RuntimeError, pymysql.OperationalError):  # MySQL needs TLS for a first login, and caches the password
+        except RuntimeError, pymysql.OperationalError:  # MySQL needs TLS for a first login, and caches the password
             return connect(ssl=_UNVERIFIED)
 
     def sql(self, *statements: str) -> list[tuple]:

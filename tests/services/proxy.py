@@ -242,7 +242,7 @@ class Proxy:
             async with asyncio.TaskGroup() as both:
                 both.create_task(self._pass_on(reader, upstream_writer, on_request))
                 both.create_task(self._pass_on(upstream_reader, writer, on_answer))
-        except (asyncio.CancelledError, OSError, ExceptionGroup):
+        except asyncio.CancelledError, OSError, ExceptionGroup:
             pass  # cut, by us or by an end: the other end sees it below
         finally:
             del self._pairs[task]

@@ -40,7 +40,7 @@ class Wallet(Base):
     __tablename__ = "wallet"
     id: Mapped[int] = mapped_column(primary_key=True)
     balance: Mapped[int]
-    charges: Mapped[list["Charge"]] = relationship(back_populates="wallet")
+    charges: Mapped[list[Charge]] = relationship(back_populates="wallet")
 
 
 class Charge(Base):

@@ -133,7 +133,7 @@ async def lifespan(app: App) -> AsyncIterator[Pool]:
 
 
 @asynccontextmanager
-async def manager() -> AsyncGenerator[tuple[Pool, str], None]:
+async def manager() -> AsyncGenerator[tuple[Pool, str]]:
     yield Pool(), "text"
 
 

@@ -1,6 +1,6 @@
-"""Annotations with names that only a type checker imports. `make django` also runs this file on the newest Python.
+"""Annotations with names that only a type checker imports.
 
-Python 3.14 needs no future import for those, so each program runs there in both forms.
+Those need no future import, so each program runs with and without it.
 """
 
 import sys
@@ -15,7 +15,6 @@ from streamfw.codec import JsonCodec, MsgpackCodec
 from streamfw.testing import TestApp
 
 FUTURE = "from __future__ import annotations\n"
-LAZY = sys.version_info >= (3, 14)
 IMPORTS = """
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -113,13 +112,11 @@ NEEDING_DECIMAL = {
     "header": "async def note(order: int, price: Annotated[Decimal, Header('price')]) -> None: ...",
     "state": "async def note(order: int, price: Annotated[Decimal, State]) -> None: ...",
     "field": "@dataclass\nclass Order:\n    price: Decimal\nasync def note(order: Order) -> None: ...",
+    "alias": "type Prices = dict[str, Decimal]\nasync def note(order: Prices) -> None: ...",
 }
 
-if sys.version_info >= (3, 12):
-    NEEDING_DECIMAL["alias"] = "type Prices = dict[str, Decimal]\nasync def note(order: Prices) -> None: ..."
 
-
-@pytest.fixture(params=[FUTURE, ""] if LAZY else [FUTURE], ids=lambda line: "future" if line else "lazy")
+@pytest.fixture(params=[FUTURE, ""], ids=lambda line: "future" if line else "lazy")
 def load(request, monkeypatch):
     def load(source):
         module = types.ModuleType("shop")
@@ -130,7 +127,7 @@ def load(request, monkeypatch):
     return load
 
 
-@pytest.mark.parametrize("place", [place for place in RUNNING if LAZY or place not in ("return", "provided")])
+@pytest.mark.parametrize("place", RUNNING)
 async def test_a_name_that_nothing_needs_may_be_undefined(load, place):
     shop = load(RUNNING[place])
     async with TestApp(shop.app) as tb:

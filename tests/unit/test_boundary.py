@@ -14,8 +14,6 @@ import pytest
 
 import streamfw
 
-pytestmark = pytest.mark.usefixtures("parses_source")
-
 ROOT = Path(streamfw.__file__).parent.parent
 PACKAGES = [
     "streamfw",

@@ -14,7 +14,7 @@ import pytest
 import streamfw
 
 # In one worker, each file is parsed once.
-pytestmark = [pytest.mark.usefixtures("parses_source"), pytest.mark.xdist_group("imports"), pytest.mark.slow]
+pytestmark = [pytest.mark.xdist_group("imports"), pytest.mark.slow]
 
 ROOT = Path(streamfw.__file__).parent.parent
 _BACK_ENDS = ("kafka", "mysql", "nats", "postgres", "rabbit", "redis", "sqlite")

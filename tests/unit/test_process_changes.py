@@ -13,8 +13,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.usefixtures("parses_source")
-
 ROOT = Path(__file__).parents[2]
 # Commands, `app.run()` and child processes have the process to themselves.
 OWNS_THE_PROCESS = re.compile(

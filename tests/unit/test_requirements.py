@@ -39,7 +39,6 @@ def modules_of(requirements: list[str]) -> set[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("parses_source")
 def test_each_import_is_declared_or_the_users_own() -> None:
     imported = set()
     for path in ROOT.glob("streamfw*/**/*.py"):
@@ -48,8 +47,7 @@ def test_each_import_is_declared_or_the_users_own() -> None:
                 imported |= {alias.name.partition(".")[0] for alias in node.names}
             elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
                 imported.add(node.module.partition(".")[0])
-    standard = sys.stdlib_module_names | {"annotationlib"}  # new in Python 3.14
-    foreign = {name for name in imported - standard if not name.startswith("streamfw")}
+    foreign = {name for name in imported - sys.stdlib_module_names if not name.startswith("streamfw")}
     assert "msgspec" in foreign
     assert foreign - modules_of(PROJECT["dependencies"] + EXTRAS["all"]) - THE_USERS_OWN - FOR_TYPES == set()
 

@@ -19,7 +19,7 @@ def upload(request: HttpRequest) -> HttpResponse:
         with transaction.atomic():
             document = Document.objects.create(scan=scan.replace("\r\n", "\n"))
             document.start(deadline)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return HttpResponse("A file with text in UTF-8 is needed, and a deadline in seconds.", status=400)
     return redirect(f"/{document.id}/")
 

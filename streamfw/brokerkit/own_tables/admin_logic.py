@@ -100,7 +100,7 @@ async def restore_row(
         row = await read_copy(table)
     except BrokerRefused as error:
         return str(error)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return "the header with their row is damaged"
     if table.marks_done and await row.reset():  # the row is still there, unless the service has removed it
         return None

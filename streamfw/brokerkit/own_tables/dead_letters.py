@@ -69,7 +69,7 @@ class CombinedDeadLetters(DeadLetters):
         self._refuse_if_unlisted(len(messages))
         return messages
 
-    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+    async def _pages(self) -> AsyncGenerator[Sequence[Message]]:
         count = 0
         for store in self._stores:
             async with aclosing(store._pages()) as pages:

@@ -127,7 +127,7 @@ def fields_of(table: QueueTable, message: Outgoing) -> dict[str, object]:
     """Return the fields of a message that is its own row, as JSON has them. Raises `Rejected`."""
     try:
         fields = json_value(message.body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         fields = None
     if not isinstance(fields, dict):
         reason = (

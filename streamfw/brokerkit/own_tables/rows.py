@@ -186,7 +186,7 @@ class FencedRows(ABC):
             return await self._write(updates, timeout)
 
     @contextmanager
-    def _without_renewal(self, rows: Sequence[TableRow]) -> Generator[None, None, None]:
+    def _without_renewal(self, rows: Sequence[TableRow]) -> Generator[None]:
         """Exclude rows from renewals while they are being settled, if a renewal would change their fence."""
         ids = [row.id for row in rows] if self._fences_by_time else []
         self._settling.update(ids)

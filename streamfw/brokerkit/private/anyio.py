@@ -48,7 +48,7 @@ def thread_locals() -> Any:
 
 
 @contextmanager
-def as_worker_thread(loop: asyncio.AbstractEventLoop) -> Generator[None, None, None]:
+def as_worker_thread(loop: asyncio.AbstractEventLoop) -> Generator[None]:
     """Make this thread look like one of anyio's worker threads, so that ``anyio.from_thread`` runs its calls
     in `loop`.
     """

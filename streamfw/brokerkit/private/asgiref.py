@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from streamfw.brokerkit.private import PrivateParts
 
-_KNOWN_GOOD_VERSION: Final = "3.14.0"
+_KNOWN_GOOD_VERSION: Final = "3.14.1"
 
 LOCALS: Final = PrivateParts(
     "asgiref",

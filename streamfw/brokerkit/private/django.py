@@ -15,7 +15,7 @@ from typing import Any, Final
 from streamfw.brokerkit.private import PrivateParts
 from streamfw.util.django_tests import is_django_test_process
 
-_KNOWN_GOOD_VERSION: Final = "6.1.4" if sys.version_info >= (3, 12) else "5.2.20"  # Django 6 needs Python 3.12
+_KNOWN_GOOD_VERSION: Final = "6.1.4"
 _CONNECTION: Final = "django.db.backends.base.base:BaseDatabaseWrapper"
 
 TRANSACTIONS: Final = PrivateParts(

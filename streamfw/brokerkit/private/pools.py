@@ -14,7 +14,7 @@ from streamfw.brokerkit.private import PrivateParts
 
 INVALIDATION: Final = PrivateParts(
     "SQLAlchemy",
-    "2.1.10",
+    "2.1.11",
     "after a failover, each idle connection of an engine costs a timeout",
     {"sqlalchemy.pool:Pool": "_invalidate"},
 )

@@ -19,7 +19,7 @@ from streamfw.brokerkit.private import PrivateParts
 
 ESCAPES: Final = PrivateParts(
     "SQLAlchemy",
-    "2.1.10",
+    "2.1.11",
     "no warning tells of an effect outside of a transaction",
     {"sqlalchemy.event.attr:_ClsLevelDispatch": "_clslevel", "sqlalchemy.orm:Session": "_is_clean _new"},
 )

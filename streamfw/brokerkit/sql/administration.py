@@ -170,7 +170,7 @@ class SqlDeadLetters(DeadLetters):
         """Return the oldest dead letters that no subscriber has, up to `limit`."""
         return await self._read_messages((await self._find_row_ids(None))[:limit])
 
-    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+    async def _pages(self) -> AsyncGenerator[Sequence[Message]]:
         for letters in chunks(await self._find_row_ids(None), LETTERS_PER_PAGE):
             yield await self._read_messages(letters)
 

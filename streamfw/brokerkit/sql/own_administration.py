@@ -225,7 +225,7 @@ class DeadRows(DeadLetters):
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message]:
         return [letter async for page in self._pages(message_ids) for letter in page]
 
-    async def _pages(self, message_ids: Sequence[str] | None = None) -> AsyncGenerator[Sequence[Message], None]:
+    async def _pages(self, message_ids: Sequence[str] | None = None) -> AsyncGenerator[Sequence[Message]]:
         layout, ids = await self._database.read(partial(self._find_dead_rows, message_ids=message_ids))
         for chunk in chunks(ids, 200):
             yield await self._database.read(partial(self._read_letters, layout=layout, ids=chunk))

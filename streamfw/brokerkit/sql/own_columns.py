@@ -164,7 +164,7 @@ def _parse_utc(value: object) -> datetime | None:
         if not isinstance(moment, datetime):
             return None
         return moment.astimezone(UTC).replace(tzinfo=None) if moment.tzinfo else moment
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -41,7 +41,7 @@ class Parent(Protocol):
 
 
 @contextmanager
-def handling_signals(parent: Parent) -> Generator[None, None, None]:
+def handling_signals(parent: Parent) -> Generator[None]:
     """Let signals of this process control `parent`."""
     loop = asyncio.get_running_loop()
     signals = _SignalHandlers(parent)

@@ -189,7 +189,7 @@ class StatementWatch:
         return not any(use in undone for undone in self.undone)
 
     @contextmanager
-    def statement(self, sql: str = "") -> Generator[None, None, None]:
+    def statement(self, sql: str = "") -> Generator[None]:
         """Wrap the execution of a statement or script.
 
         `sql` is needed only to find savepoints, so it may be left out for a statement with parameters.

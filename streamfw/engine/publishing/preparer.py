@@ -54,7 +54,7 @@ class MessagePreparer:
                 self.broadcasts.warn_of_namesake(name)
             if self._routes.has_tables and (table := self._routes.table_of(name)) is not None:
                 return self._build_row(table, name, payload, options)
-        key: Any = options["key"] if "key" in options else None  # noqa: SIM401 - `get` costs a call
+        key: Any = options["key"] if "key" in options else None  # `get` costs a call
         # `key[LONGEST:]` is empty unless the key is too long, and costs no call to `len`.
         is_plain = not options or (type(key) is str and len(options) == 1 and not key[LONGEST:])
         if self._adds_json_type and not isinstance(payload, bytes):

@@ -158,7 +158,7 @@ class TargetChooser:
         """Return the connection to the broker, or None if it has no URL or has been unreachable since the start."""
         try:
             return self.connection(self._destination.broker)
-        except (BrokerUnavailable, MissingUrl):
+        except BrokerUnavailable, MissingUrl:
             return None
 
     async def wait_for_connection(self, wait: bool = True) -> Connection:

@@ -229,7 +229,7 @@ class PumpController:
         try:
             async with asyncio.timeout(COMMIT_TIMEOUT_SECONDS):
                 await self._lifecycle.source.commit_finished()
-        except (BrokerError, TimeoutError):
+        except BrokerError, TimeoutError:
             # The source reports its own outage. The error must not reach the pump that waits in `Solo.enter`, which may
             # use another broker.
             pass

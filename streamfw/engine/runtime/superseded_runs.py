@@ -44,7 +44,7 @@ class SupersededRuns:
     def _seconds_left(self, run: Delivery) -> float:
         try:
             due = float(run.headers[DUE])
-        except (KeyError, ValueError):  # The scheduler has not published this message.
+        except KeyError, ValueError:  # The scheduler has not published this message.
             due = run.timestamp
         return self._next_due(due) - wall_time()
 

@@ -53,6 +53,6 @@ def in_own_context(call: Call) -> Call:
 
 
 @types.coroutine
-def yield_to_loop() -> Generator[None, None, None]:
+def yield_to_loop() -> Generator[None]:
     """Let the event loop run one iteration."""
     yield

@@ -18,8 +18,8 @@ handler suspends, its worker does too, and the next worker continues.
 A worker's task is used for many messages, so each handler must leave it unchanged. Two cheap checks find out: the
 context is the same, and the task was not cancelled (see `WorkerTask`). A task that fails a check is replaced. Any entry
 in `WorkerState.stop_reasons` causes that, and the reason "spoiled" just says that the task must not be reused. The task
-cannot be repaired, because `cancel()` may leave a second CancelledError pending in Python 3.11 and 3.12, and a context
-variable cannot be unset. If a handler leaks context variables, each of its messages gets its own context from then on.
+cannot be repaired, because a cancellation may still be pending, and a context variable cannot be unset. If a handler
+leaks context variables, each of its messages gets its own context from then on.
 
 Costs (CPU, CPython 3.11, in units of `await h()`, about 0.1 us): a Settlement 0.8, the clock 0.5, the context check
 0.5, a lane 1.4, an iteration of the loop 23, waking a future 10, a task 40 to 60.

@@ -288,7 +288,7 @@ class BatchWorkerPool(WorkerPool):
             if not isinstance(decode, KeyedDecoder):  # A `KeyedDecoder` also needs the key, so it takes the loop below.
                 decode_usual = decode.without_mark if isinstance(decode, JsonDecoder) else decode
                 return [decode_usual(message.body) for message in messages]
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             pass  # find the faulty body, or the one with a byte order mark, below
         values: list[object] = []
         for index, message in enumerate(messages):

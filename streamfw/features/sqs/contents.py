@@ -186,7 +186,7 @@ def read_headers(message: Message) -> tuple[Headers, Extras]:
         headers = message.headers
         if raw := headers.raw(EXTRAS_HEADER):
             return headers, msgspec.json.decode(raw, type=Extras)
-    except (ArgumentError, ValueError, msgspec.DecodeError, RecursionError):
+    except ArgumentError, ValueError, msgspec.DecodeError, RecursionError:
         pass
     return headers, _NO_EXTRAS
 

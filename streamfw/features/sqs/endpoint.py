@@ -177,7 +177,7 @@ class Endpoint:
         call = Call(self._queues, origin, receive, self._movers.start, headers.get(b"x-amzn-trace-id", b""))
         try:
             return await operation(call, body)
-        except (Removed, BrokerClosed):  # a queue was deleted, and may have been created again
+        except Removed, BrokerClosed:  # a queue was deleted, and may have been created again
             self._queues.doubt()  # Read the definitions of the queues again, and try once more.
             return await operation(call, body)
 

@@ -146,7 +146,7 @@ class _Server(uvicorn.Server):
         self._queues = queues
 
     @contextmanager
-    def capture_signals(self) -> Generator[None, None, None]:
+    def capture_signals(self) -> Generator[None]:
         """Unlike uvicorn, do not raise the signal again, because the database must still be closed."""
         old_handlers = {number: signal.signal(number, self.handle_exit) for number in (signal.SIGINT, signal.SIGTERM)}
         try:

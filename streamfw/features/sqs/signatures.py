@@ -93,7 +93,7 @@ class Signature:
         self._date = headers.get(b"x-amz-date", b"")
         try:
             age = time.time() - datetime.fromisoformat(self._date.decode()).timestamp()
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise SqsError("IncompleteSignature", "X-Amz-Date must be a time such as 20250131T120000Z.") from None
         # Both the time and the scope begin with the date as YYYYMMDD, and these must agree.
         if abs(age) > _MAX_CLOCK_SKEW_SECONDS or self._date[:8] != self._scope[:8]:

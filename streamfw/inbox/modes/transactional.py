@@ -59,7 +59,7 @@ class TransactionalMode(BaseMode):
             # Reversed, so that the first message with a key wins below.
             ids = list(filter(None, map(self.identify, reversed(messages))))
             by_key = {(self.consumer, MarkId.of(identity).message_id): identity for identity in ids}
-        except (Exception, asyncio.CancelledError, SystemExit):
+        except Exception, asyncio.CancelledError, SystemExit:
             return None  # The user's `key` has failed. It fails again in `call`, which fails the message.
         if len(by_key) < len(set(ids)):
             return None  # Different messages share a row, from which an unused mark could not be removed.

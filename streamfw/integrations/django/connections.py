@@ -70,7 +70,7 @@ def _close_with_thread(connection: BaseDatabaseWrapper, **_: object) -> None:
 
 
 @contextmanager
-def _closing_old_connections() -> Generator[None, None, None]:
+def _closing_old_connections() -> Generator[None]:
     """Clean up before and after a handler with Django's public functions. The fallback for `_like_a_request`."""
     reset_queries()
     close_old_connections()
@@ -81,7 +81,7 @@ def _closing_old_connections() -> Generator[None, None, None]:
 
 
 @contextmanager
-def _like_a_request() -> Generator[None, None, None]:
+def _like_a_request() -> Generator[None]:
     """Clean up before and after a handler, and raise if it has left a transaction open.
 
     This does what `reset_queries` and `close_old_connections` do, with one search for this thread's connections.

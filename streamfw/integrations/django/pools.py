@@ -32,7 +32,7 @@ def check_pools(**_: object) -> list[checks.CheckMessage]:
     try:
         worker = app()
         return list(_pool_warnings(worker.build(), worker.settings))
-    except (StreamError, ExceptionGroup):  # other checks and the worker report it
+    except StreamError, ExceptionGroup:  # other checks and the worker report it
         return []
 
 

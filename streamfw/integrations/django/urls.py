@@ -106,7 +106,7 @@ def vendor_of(database: DatabaseSettings) -> str:
     engine = database["ENGINE"]
     try:
         return _VENDORS.get(engine) or str(load_backend(engine).DatabaseWrapper.vendor)
-    except (ImproperlyConfigured, ImportError):
+    except ImproperlyConfigured, ImportError:
         raise ValueError(f"has the engine {engine!r}, which Django cannot load") from None
 
 
@@ -170,7 +170,7 @@ def _postgres_url(database: DatabaseSettings) -> str:
     if "host" in options and "/" not in options["host"]:
         hosts = options.pop("host").split(",")
         ports = cycle(options.pop("port", "").split(","))
-        servers = ",".join(map(_host_and_port, hosts, ports))
+        servers = ",".join(map(_host_and_port, hosts, ports, strict=False))
     return _build_url("postgres", servers, options.pop("dbname", ""), options)
 
 
@@ -240,7 +240,7 @@ def _read_option_file(path: str, group: str | None) -> dict[str, str]:
     try:
         with open(os.path.expanduser(path), encoding="utf-8-sig") as file:
             parser.read_file(file)
-    except (OSError, ValueError, configparser.Error):  # the parser's error quotes a line
+    except OSError, ValueError, configparser.Error:  # the parser's error quotes a line
         raise ValueError(f"has OPTIONS['read_default_file'] = {path!r}, which cannot be read as options") from None
     options: dict[str, str] = {}
     for section in ("client", group):

@@ -43,7 +43,7 @@ def lock_at_begin(connection: BaseDatabaseWrapper, **_: object) -> None:
 
 
 @contextmanager
-def locking_in_test_thread() -> Generator[None, None, None]:
+def locking_in_test_thread() -> Generator[None]:
     """Within this block, let the test's own connections to a broker's SQLite file use `BEGIN IMMEDIATE`.
 
     A blocking test runs handlers in its own thread, on connections that exist already. So `lock_at_begin` does not see

@@ -94,7 +94,7 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 @contextmanager
-def serving(address: str, processes: ServedProcesses, token: str | None) -> Generator[int, None, None]:
+def serving(address: str, processes: ServedProcesses, token: str | None) -> Generator[int]:
     """Serve `processes` at `address` while the context lasts. Yield the port. Without a `token`, subscribers cannot be
     paused. Raises `ConfigError` if the address cannot be used or a package is missing."""
     require_packages()

@@ -351,7 +351,7 @@ class SettlementConformance(ConformanceKit):
             try:
                 dead_letters = await Administration.of(member.connection).dead_letters(dead_letter_name)
                 assert await dead_letters.requeue() == 3
-            except (Unsupported, BrokerRefused):
+            except Unsupported, BrokerRefused:
                 assert not capabilities.dead_letter, "who moves them knows the way back"
                 pytest.skip("the broker cannot requeue dead letters")
             requeued = await member.take(3)

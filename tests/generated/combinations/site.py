@@ -146,7 +146,7 @@ class Site:
     neighbour: dict[str, str] = field(default_factory=dict)  # the URLs with the other app's own logins
     foreign: str = ""  # the default broker, for other clients
     target: str = ""  # of a move
-    mysql: "mysql.MySql | None" = None
+    mysql: mysql.MySql | None = None
     array_types: dict = field(default_factory=dict)
 
     def urls_of(self, role, case, config):

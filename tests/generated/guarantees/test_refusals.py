@@ -141,7 +141,7 @@ async def administer(server, *commands):
 async def is_sent(send, number):
     try:
         await send(number)
-    except (Unavailable, OutcomeUnknown):
+    except Unavailable, OutcomeUnknown:
         return False
     return True
 

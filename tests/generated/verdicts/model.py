@@ -244,7 +244,7 @@ class Model:
             earlier = {other for other in self.waiting if other.key == order.key and other.number < order.number}
             require(not self.program.ordered or earlier <= set(orders[:index]), f"a message overtook: {where}")
 
-    def settle(self, run: "Run") -> None:
+    def settle(self, run: Run) -> None:
         if run.commits or not self.program.transaction:
             self.effects += run.writes
         for order, end in run.ends.items():

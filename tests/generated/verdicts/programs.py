@@ -175,8 +175,7 @@ def _act(program: Program, random: Random) -> Act:
     if random.random() < 0.25:
         other = random.choice(["Ack", "Drop", "KeyError"])
         answer = random.choice([(answer,), (answer, answer), (answer, other), ((answer,), other)])
-        # In early Python 3.11, a failed TaskGroup leaves its task cancelled, which ends a shared transaction.
-        spellings.append("raise" if program.blocking or program.shared_commit else "raise in tasks")
+        spellings.append("raise" if program.blocking else "raise in tasks")
     elif answer in OUTCOMES:
         spellings += ["return class", "raise class"]
 

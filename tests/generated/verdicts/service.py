@@ -203,7 +203,7 @@ class Service:
         yield basket
         self.effects.extend(basket)
 
-    def dishka(self) -> Generator[Basket, BaseException | None, None]:
+    def dishka(self) -> Generator[Basket, BaseException | None]:
         basket = Basket()
         error = yield basket
         if error is None:

@@ -27,8 +27,6 @@ from tests.kafka.kafka_apps import fill, filled, topic
 from tests.kafka.kafka_kit import desk, new_name
 from tests.services.kafka import Kafka
 
-pytestmark = pytest.mark.usefixtures("parses_source")
-
 Coordinator = group_coordinator.GroupCoordinator
 
 

@@ -177,7 +177,7 @@ async def test_compression_is_what_java_reads_and_writes(kafka: Kafka) -> None:
     consuming = ("consumer.ConsoleConsumer", "--from-beginning", "--max-messages", "400", "--timeout-ms", "20000")
     lines = (await java(*consuming)).split()
     assert lines == [codec.encode() * 100 for codec in CODECS for _ in range(100)]
-    for pair in itertools.batched(CODECS, 2) if hasattr(itertools, "batched") else (CODECS[:2], CODECS[2:]):
+    for pair in itertools.batched(CODECS, 2, strict=False):
         await asyncio.gather(
             *(java("ConsoleProducer", "--compression-codec", codec, input=b"J" * 99 + b"\n") for codec in pair)
         )

@@ -145,7 +145,7 @@ async def test_a_cancelled_publish_in_a_transaction_misleads_no_other(url, sql):
     async with App(broker=url).running() as app, Transactions.of(app.connection()).transaction() as unit:
         async with sql.transaction():
             await sql.execute("select streamfw.ensure_queue('new')")  # registering it waits for this
-            first, leader, follower, impatient = map(publishing, ["sold", "new", "new", "sold"], range(4))
+            first, leader, follower, impatient = map(publishing, ["sold", "new", "new", "sold"], range(4), strict=False)
             await asyncio.sleep(0)
             impatient.cancel()
             await first

@@ -61,7 +61,7 @@ async def arrive(on, sources, body, key="k"):
 
 
 async def acknowledging(on, sources, claimed):
-    acks = asyncio.gather(*map(ack, sources, claimed))
+    acks = asyncio.gather(*map(ack, sources, claimed, strict=False))
     await eventually(lambda: len(sources[0]._batched.batcher._pending_acks) == len(sources))
     return acks
 

@@ -83,7 +83,7 @@ async def _publish(app: App, numbers: range) -> set[int]:
         for _ in range(100):
             try:
                 await app.publish("orders" if number % 2 else "keyed", number, key=str(number % 7))
-            except (BrokerError, PublishError):
+            except BrokerError, PublishError:
                 await asyncio.sleep(0.2)
                 continue
             accepted.add(number)

@@ -88,7 +88,7 @@ async def test_locked_rows_hold_up_no_other_subscriber(database, monkeypatch):
         async with on.sql.transaction():
             await on.sql.execute("select from streamfw.message, streamfw.member for update")
             await on.sql.execute("select from streamfw.consumer where id % 2 = 0 for update")
-            acks = asyncio.gather(*map(ack, sources, claimed))
+            acks = asyncio.gather(*map(ack, sources, claimed, strict=False))
             on.connection.notify_available("q")  # each renews its keys
             other = await on.open("other", ordered_by="key")
             await on.publish("other", b"y")
@@ -118,7 +118,7 @@ async def test_row_locks_borrow_connections_and_use_leases_beyond_them(database,
         await on.publish("q", b"x")
         claimed = await asyncio.gather(*map(fetch, sources))
         assert sum(got[0].claim.leased for got in claimed) == 4
-        await asyncio.gather(*map(ack, sources, claimed))
+        await asyncio.gather(*map(ack, sources, claimed, strict=False))
         waiting = asyncio.gather(*map(fetch, sources))
         pool = on.connection.sessions
         await eventually(lambda: not pool.lent_count and len(pool.settings_by_session) <= 3)

@@ -306,7 +306,7 @@ async def test_behind_a_transaction_pooler_with_a_strict_role(server, request, s
                 found += await take(reader, 1)
             return found
 
-        got = [text for some in await asyncio.gather(*map(work, range(3), readers)) for text in some]
+        got = [text for some in await asyncio.gather(*map(work, range(3), readers, strict=False)) for text in some]
         assert sorted(map(int, got + await take(readers[0]))) == list(range(45))
         await site.connection.drop_log(site.table)
 

@@ -68,7 +68,7 @@ class Replay:
                     return
                 if body:
                     writer.write(self.answers.pop(0))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             writer.close()

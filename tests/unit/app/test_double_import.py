@@ -8,7 +8,7 @@ from streamfw.app import double_import
 
 
 def test_a_module_may_be_imported_during_the_search(monkeypatch):
-    """On Python 3.11, a garbage collection can let another thread run even inside `list(..)`."""
+    """A garbage collection can let another thread run."""
     app = object()
     modules = dict.fromkeys(map(str, range(20_000)), sys)
     modules["__main__"] = SimpleNamespace(app=app)

@@ -1,6 +1,5 @@
 """Each wrong way to start an app names the right one."""
 
-import sys
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack
 from unittest.mock import Mock
 
@@ -59,8 +58,7 @@ async def test_the_wrong_statement():
 @pytest.mark.parametrize("wrapped", [lambda app: app, SyncApp])
 async def test_an_app_is_no_context_manager(wrapped):
     given = wrapped(App())
-    # From 3.14 on, Python looks for the method of the exit first, and reports its absence itself.
-    text = "async with app.running" if sys.version_info < (3, 14) else "context manager"
+    text = "async with app.running"
     with pytest.raises(TypeError, match=text), given:
         pass
     with pytest.raises(TypeError, match=text):

@@ -54,7 +54,7 @@ def test_one_message_for_each_line(url, monkeypatch, encoding, end, chunk):
         (gzip.compress(b"1", mtime=0), "is not UTF-8"),
         ("1".encode("utf-16"), "is not UTF-8"),
         ("1".encode("utf-16-le"), "has NUL bytes, as UTF-16 does"),
-        (b"[" * 2_000_000, "is nested too deeply"),  # since Python 3.14, the size of the stack is the limit
+        (b"[" * 2_000_000, "is nested too deeply"),  # the size of the stack is the limit
         (b"1" * (17 << 20), "is longer than 16,777,216 bytes"),
     ],
     ids=range(9),

@@ -31,14 +31,14 @@ def new_classes():
 
     @dataclasses.dataclass
     class Plain:
-        at: "dt.datetime"  # evaluated late, as with `from __future__ import annotations`
-        days: "list[dt.date]"
-        until: "dt.datetime | None"
+        at: dt.datetime  # evaluated late, as with `from __future__ import annotations`
+        days: list[dt.date]
+        until: dt.datetime | None
 
     class Struct(msgspec.Struct):
-        at: "dt.datetime"
-        days: "list[dt.date]"
-        until: "dt.datetime | None"
+        at: dt.datetime
+        days: list[dt.date]
+        until: dt.datetime | None
 
     class Typed(TypedDict):
         at: dt.datetime

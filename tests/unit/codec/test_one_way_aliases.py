@@ -88,7 +88,7 @@ class Cart(BaseModel):
     default: list[Line] = []
     standard: Standard | None = None
     typed: Typed = {}
-    parent: "Cart | None" = None
+    parent: Cart | None = None
 
 
 class Wrapper(msgspec.Struct):
@@ -188,7 +188,7 @@ def test_the_defaults_of_a_validator_do_not_replace_the_value(codec, mode, extra
     }
 
     class Filled(Cleanup, extra=extra):
-        parent: "Filled | None" = None
+        parent: Filled | None = None
         fill = model_validator(mode=mode)(classmethod(validators[mode]))
 
     value = Filled(dry_run=True, parent={"dry_run": True})

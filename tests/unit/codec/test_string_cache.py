@@ -52,7 +52,7 @@ class Wrapped(Plain):
 
 
 class Recursive(Checked):
-    children: list["Recursive"] = []
+    children: list[Recursive] = []
 
 
 class Initialized(Plain):

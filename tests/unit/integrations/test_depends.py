@@ -144,7 +144,7 @@ async def test_generic_and_inherited_classes_are_providers() -> None:
     """taskiq-python/taskiq#122, fastapi/fastapi#446."""
 
     class Repository(Generic[T]):
-        def __init__(self, link: "Annotated[str, Depends(lambda: 'db')]") -> None:
+        def __init__(self, link: Annotated[str, Depends(lambda: "db")]) -> None:
             self.link = link
 
     elsewhere = type("Orders", (Repository,), {"__module__": "sqlite3"})

@@ -111,7 +111,7 @@ def test_every_async_method_has_a_blocking_one(awaited: type, blocking: type) ->
 
 def run(tmp_path: Path, source: str, *arguments: str) -> list[str]:
     (script := tmp_path / "program.py").write_text(source)
-    command = [sys.executable, "-Wignore:This process", str(script), *arguments]  # forks with threads, from 3.12 on
+    command = [sys.executable, "-Wignore:This process", str(script), *arguments]  # forks with threads
     done = subprocess.run(command, capture_output=True, text=True, timeout=80, env=dict(os.environ), cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout.splitlines()

@@ -262,7 +262,6 @@ SPELLERS = (
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("parses_source")
 def test_the_core_knows_no_back_end_by_its_scheme_or_its_classes():
     """Sentences may give examples. A text that is only such a name is there to be compared with something."""
     names = re.compile(
@@ -289,7 +288,6 @@ def test_the_manual_has_every_exception_that_a_package_declares():
     assert [one for one in declared if one.reason not in page] == []
 
 
-@pytest.mark.usefixtures("parses_source")
 def test_the_api_page_has_the_whole_contract():
     page = (ROOT / "docs/reference/api-extensions.md").read_text()
     classes = {

@@ -108,7 +108,7 @@ def _function_reader(function: TypeReader) -> TypeReader:
     def call_function(message: Message) -> object:
         try:
             value = function(message)
-        except (Outcome, StreamError):
+        except Outcome, StreamError:
             raise
         except Exception as error:  # A retry would fail in the same way, and hold up the message's key.
             failure = ArgumentError(f"the function of by= has raised {summary_of(error)}")

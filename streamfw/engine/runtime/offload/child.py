@@ -179,7 +179,7 @@ def _exit_with_parent(parent_pid: int, fd: int) -> None:
         # process when its parent ends.
         try:
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        except (OSError, AttributeError):  # without it, the thread alone does this
+        except OSError, AttributeError:  # without it, the thread alone does this
             pass
     if os.getppid() != parent_pid:  # The parent has ended before these precautions took effect.
         _exit_now()

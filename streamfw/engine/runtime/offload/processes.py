@@ -389,8 +389,6 @@ class _ChildProcess(asyncio.Protocol):
             self._transport.abort()
 
     def _is_dead(self) -> bool:
-        if not hasattr(os, "waitid"):  # macOS before Python 3.13: only the socket tells
-            return False
         try:
             # `WNOWAIT` leaves the process unreaped. Its pid must not be reused until its process group was killed.
             return os.waitid(os.P_PID, self.process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
@@ -422,7 +420,7 @@ class _ChildProcess(asyncio.Protocol):
         if self.process.returncode is None:  # It is not reaped yet, so no other process has its pid.
             try:
                 os.killpg(self.process.pid, signal.SIGKILL)
-            except (ProcessLookupError, PermissionError):
+            except ProcessLookupError, PermissionError:
                 pass
 
     async def wait_for_exit(self) -> None:

@@ -2,27 +2,21 @@
 
 A task runs in a thread, and a thread cannot be cancelled. To enforce a task's timeout anyway, `TaskCall.interrupt` uses
 CPython's `PyThreadState_SetAsyncExc`. That gives another thread a *pending* exception, which the thread raises when it
-next runs Python code. Three problems come with it:
+next runs Python code. Two problems come with it:
 
 - The exception would break code whose locks and state other tasks share. So `interrupt` reads the thread's stack, and
   acts only if the thread is inside the task's function and outside of such code.
 - A thread that blocks in C gets the exception when that call ends, which may also be the end of the task. So `call`
   receives a pending exception before it returns. Otherwise the exception would hit the code after it.
-- Python 3.11 has one flag for the pending exceptions of all threads. While it is set, a thread under a profiler or
-  tracer spins at the start of its next function. Any thread that receives an exception clears the flag, and the task's
-  thread sets it again whenever it takes the GIL. So a further thread keeps clearing the flag until the task ends.
 """
 
 from __future__ import annotations
 
-import _thread
 import ctypes
 import operator
 import sys
 import threading
-import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from itertools import compress
 from types import FrameType
@@ -34,12 +28,11 @@ from streamfw.contracts.worker_state import WorkerState
 # another thread, which would go on beside the next attempt.
 _SHARED_PACKAGES: Final = ("streamfw", "logging", "loguru", "importlib", "asgiref", "psycopg_pool")
 _LOCK_MODULES: Final = ("threading", "queue")
-_WAIT_FUNCTIONS: Final = ("wait", "join", "_wait_for_tstate_lock")  # of `threading`; these may be interrupted
+_WAIT_FUNCTIONS: Final = ("wait", "join")  # of `threading`; these may be interrupted
 _FINALIZER_MODULES: Final = ("weakref", "_weakrefset")
 # A function of `orm.django_escapes`. It is in streamfw, but may be interrupted: it has no state, and every query passes
 # through it.
 _QUERY_WRAPPER: Final = "_check_and_execute"
-_CLEAR_INTERVAL: Final = 0.01  # seconds
 _frames_by_thread: Final[Callable[[], dict[int, FrameType]]] = vars(sys)["_current_frames"]
 _own_frame: Final[Callable[[], FrameType]] = vars(sys)["_getframe"]
 
@@ -55,7 +48,6 @@ class TaskCall:
         self.in_child = in_child
         self.interrupted = False
         self._thread_id = 0
-        self._needs_clearing = sys.version_info < (3, 12)  # Python 3.11 only: `_keep_flag_clear` is not started yet.
         self._entry_frame: FrameType | None = None  # the frame of `call` or `acall`, while the task runs
 
     def call(self, function: Callable[[], object]) -> object:
@@ -82,18 +74,7 @@ class TaskCall:
         """Raise `TimeoutError` in the task, if that is safe now. It happens only once, so the task can clean up."""
         innermost = _frames_by_thread().get(self._thread_id)
         if not self.interrupted and innermost is not None and self._is_in_task(innermost):
-            if self._needs_clearing:
-                _thread.start_new_thread(self._keep_flag_clear, ())  # `threading` would install its tracer there
-                self._needs_clearing = False
             self.interrupted = _raise_if_still_in(innermost, self._thread_id)
-
-    def _keep_flag_clear(self) -> None:
-        """Clear Python 3.11's flag for pending exceptions until the task ends, by raising one in this thread."""
-        while self._entry_frame is not None:
-            time.sleep(_CLEAR_INTERVAL)
-            with suppress(TimeoutError):
-                _exception_setter(threading.get_ident())(ctypes.py_object(TimeoutError))
-                _receive_pending()
 
     def _is_in_task(self, frame: FrameType) -> bool:
         """Return whether the thread whose innermost frame is `frame` may be interrupted.
@@ -151,7 +132,7 @@ def _raise_if_still_in(frame: FrameType, thread: int) -> bool:
     set_exception = _exception_setter(thread)
     # Yields the thread's innermost frame.
     innermost = map(operator.methodcaller("get", thread), map(operator.call, [_frames_by_thread]))
-    is_same = map(operator.is_, innermost, [frame])  # Yields whether that is still `frame`.
+    is_same = map(operator.is_, innermost, [frame], strict=False)  # Yields whether that is still `frame`.
     # `compress` yields the exception only if so. `set_exception` returns the number of threads that it has changed.
     return any(map(set_exception, compress([ctypes.py_object(TimeoutError)], is_same)))
 

@@ -149,7 +149,7 @@ def task_context(found: JobView) -> dict[str, object]:
                 encode_json({"args": call.args, "kwargs": call.kwargs}),
                 max_chars=MAX_SHOWN_CHARS + 1,
             )
-        except (DecodeError, ValueError, RecursionError):
+        except DecodeError, ValueError, RecursionError:
             pass  # another program has written it, so it is shown as it is
     attempts = [
         {"run": run, "started": to_datetime(run.started) if run.worker else None, "traceback": traceback}

@@ -41,7 +41,7 @@ class Call(msgspec.Struct, kw_only=True):
         try:
             return _decode(body)
         # msgspec is faster, but refuses a lone surrogate. So try again below.
-        except (msgspec.DecodeError, UnicodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeError, RecursionError:
             pass
         try:
             return msgspec.convert(json.loads(body), Call)

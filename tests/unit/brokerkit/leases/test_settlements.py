@@ -96,7 +96,7 @@ async def test_only_a_success_without_a_transaction_ends_a_lost_row(is_known, tr
     rows = await source.take()
     table.rows[1].token = table.rows[3].token = ANOTHER
     await asyncio.sleep(TERM / 4 if is_known else 0)
-    errors = await source.settle(list(map(Settlement, rows, [ACK, ACK, Drop(), Drop()])))
+    errors = await source.settle(list(map(Settlement, rows, [ACK, ACK, Drop(), Drop()], strict=False)))
     assert sorted(error.delivery.id for error in errors) == list(table.rows) == left
     assert not source.has_messages()
     assert "another owner" not in caplog.text

@@ -71,7 +71,7 @@ class Box(msgspec.Struct, Generic[T]):
 
 
 class Tree(msgspec.Struct):
-    id: "Tree | None"
+    id: Tree | None
 
 
 @dataclasses.dataclass
@@ -201,7 +201,7 @@ def test_the_codec_decodes_no_value_of_a_misfit(codec):
             body = codec.encode(value)
             try:
                 decoders[taken](body)
-            except (msgspec.DecodeError, ValueError):
+            except msgspec.DecodeError, ValueError:
                 continue
             false_alarms.append((value, taken))
     assert false_alarms == []

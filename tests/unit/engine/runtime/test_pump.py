@@ -267,7 +267,7 @@ async def test_a_handler_that_cancels_itself_has_failed(workers: int, capabiliti
             task.cancel()  # and returns: it would meet whatever comes next
         if order.id % 10 == 9 and attempt == 1:
             task.cancel()
-            task.uncancel()  # before Python 3.13 this does not take back what has not come yet
+            task.uncancel()  # before the cancellation has arrived
         if order.id % 10 in (8, 0):  # here it would come
             await asyncio.sleep(0)
 
