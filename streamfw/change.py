@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Any, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 
 __all__ = ["Change"]
 
-Row = TypeVar("Row")
 Operation: TypeAlias = Literal["insert", "update", "delete", "truncate", "snapshot"]
 
 
-class Change(msgspec.Struct, Generic[Row], frozen=True, kw_only=True):
+class Change[Row](msgspec.Struct, frozen=True, kw_only=True):
     """One change of a row.
 
     - `operation`: ``insert``, ``update``, ``delete``, ``truncate``, or ``snapshot`` for a row that existed before.

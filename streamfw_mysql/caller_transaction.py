@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from streamfw.brokerkit.own_tables.routes import Answers
 from streamfw.brokerkit.sql.addresses import SqlAddresses
@@ -38,7 +38,6 @@ from .session import NOW_MICROSECONDS, MySqlSession, has_snapshot_isolation
 from .settings import Settings
 from .transaction import DATABASE_IDENTITY, switch_statements
 
-T = TypeVar("T")
 # Whether the session's variables would disturb the statements for the standard tables.
 _HAS_UNUSUAL_VARIABLES: Final = """find_in_set('ORACLE', @@sql_mode) or find_in_set('EMPTY_STRING_IS_NULL', @@sql_mode)
   or @@sql_safe_updates or @@sql_select_limit < 1e9 or coalesce(@@character_set_results, 'utf8mb4') <> 'utf8mb4'"""
@@ -58,7 +57,7 @@ _ER_UNKNOWN_VARIABLE: Final = 1193
 _without_snapshot_setting: set[str] = set()  # addresses of brokers whose server lacks innodb_snapshot_isolation
 
 
-async def _run_and_flush(session: MySqlSession, work: Work[T]) -> T:
+async def _run_and_flush[T](session: MySqlSession, work: Work[T]) -> T:
     """Run work, and then send the statements that the session has deferred."""
     result = await work(session)
     await session.flush()
@@ -104,7 +103,7 @@ class CallerTransaction(SqlCallerUnit):
         # `_in_our_database` tries the caller's connections until one does not answer `ELSEWHERE`.
         return await self._in_our_database(partial(self._run_on, store, uses_own_tables))
 
-    async def _write_separately(self, session: MySqlSession, work: Work[T]) -> T:
+    async def _write_separately[T](self, session: MySqlSession, work: Work[T]) -> T:
         """Commit work on a new connection of the broker, outside the caller's transaction.
 
         If that fails, run the work in the caller's `session` instead, because the publish must not depend on a second
@@ -134,7 +133,7 @@ class CallerTransaction(SqlCallerUnit):
     def addresses(self) -> SqlAddresses:
         """See `CallerUnit.addresses`."""
 
-        async def run(work: Work[T]) -> T:
+        async def run[T](work: Work[T]) -> T:
             try:
                 return await self._run(work)
             except Exception as error:  # from the caller's driver
@@ -144,11 +143,11 @@ class CallerTransaction(SqlCallerUnit):
 
         return SqlAddresses(MySqlDialect(), run, run)
 
-    def _run(self, work: Work[T]) -> Awaitable[T]:
+    def _run[T](self, work: Work[T]) -> Awaitable[T]:
         """Run work on the caller's connection that leads to the broker's database."""
         return self._in_our_database(partial(self._run_on, lambda session, max_packet: work(session), False))
 
-    async def _run_on(
+    async def _run_on[T](
         self, work: Callable[[MySqlSession, int], Awaitable[T]], uses_own_tables: bool, driver: object
     ) -> T | OtherDatabase:
         """Call `work` with a session on `driver` and with the server's ``max_allowed_packet``.

@@ -28,7 +28,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import cache, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import asyncmy
 
@@ -49,7 +49,6 @@ from .link import Link, new_token
 from .pool import LinkPool
 from .session import REQUIRED_VARIABLES, MySqlSession, ReadApart, has_snapshot_isolation
 
-T = TypeVar("T")
 UTC_ZONE: Final = "time_zone = '+00:00'"
 _SWITCH_TO_UTC: Final = f"set @streamfw_zone = @@time_zone, {UTC_ZONE}"
 _RESTORE_ZONE: Final = "set time_zone = @streamfw_zone"
@@ -131,7 +130,7 @@ class LongTransaction:
             link.closed_future.add_done_callback(self._on_link_closed)
         return link
 
-    async def run(self, work: Work[T], first: tuple[str, ...] = (), last: tuple[str, ...] = ()) -> T:
+    async def run[T](self, work: Work[T], first: tuple[str, ...] = (), last: tuple[str, ...] = ()) -> T:
         """Run work between the statements `first` and `last`.
 
         After an error, a part of the work may have happened, so all later work fails.
@@ -397,7 +396,7 @@ class HandlerTransaction(LongTransaction):
         # `[1:]` leaves out "no such savepoint", which here may concern a savepoint of the handler itself.
         return BrokerRefused(_ENDED_IN_HANDLER) if code in _ENDED_ERRORS[1:] else None
 
-    async def run(self, work: Work[T], first: tuple[str, ...] = (), last: tuple[str, ...] = ()) -> T:
+    async def run[T](self, work: Work[T], first: tuple[str, ...] = (), last: tuple[str, ...] = ()) -> T:
         """Like `LongTransaction.run`, but with errors that explain how the handler or an idle limit ended the
         transaction.
         """

@@ -24,7 +24,7 @@ import math
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -39,7 +39,6 @@ from .wire import Request, Wire, publish_command
 ACK: Final = b"+ACK"
 IN_PROGRESS: Final = b"+WPI"  # the heartbeat, which restarts a message's ack_wait
 _WARNING_INTERVAL_SECONDS: Final = 60.0  # between two warnings about a full server
-_V = TypeVar("_V")
 
 
 def nak(delay: float = 0.0) -> bytes:
@@ -99,10 +98,10 @@ class KeyWrite(NamedTuple):
     expected: int | None = None
 
 
-class KeyEntry(msgspec.Struct, Generic[_V]):
+class KeyEntry[V](msgspec.Struct):
     """A value, its revision, and the server's time of the write in seconds since 1970."""
 
-    value: _V
+    value: V
     revision: int
     time: float
 
@@ -155,9 +154,9 @@ class ConsumerGroup:
 
     # -- the bucket
 
-    async def read(
-        self, keys: Sequence[str], value_type: type[_V], timeout: float | None = None
-    ) -> dict[str, KeyEntry[_V]]:
+    async def read[V](
+        self, keys: Sequence[str], value_type: type[V], timeout: float | None = None
+    ) -> dict[str, KeyEntry[V]]:
         """Return the entries of those keys that exist and hold a value of this type."""
         if not self.bucket:
             return {}

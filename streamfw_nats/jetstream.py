@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 from datetime import datetime
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -32,9 +32,6 @@ _MAX_BODIES: Final = 32  # stored messages that are read together
 
 class _Response(msgspec.Struct):
     error: ApiError | None = None
-
-
-_R = TypeVar("_R", bound=_Response)
 
 
 class PubAck(_Response):
@@ -206,11 +203,11 @@ class JetStream:
     def __init__(self, client: NatsClient) -> None:
         self.client = client
 
-    async def request_all(
-        self, requests: Sequence[Request], response_type: type[_R], timeout: float | None = None
-    ) -> list[_R | BrokerError]:
+    async def request_all[R: _Response](
+        self, requests: Sequence[Request], response_type: type[R], timeout: float | None = None
+    ) -> list[R | BrokerError]:
         """Send requests in order. Return the decoded response or the error of each."""
-        results: list[_R | BrokerError] = []
+        results: list[R | BrokerError] = []
         for first in range(0, len(requests), _MAX_CONCURRENT_REQUESTS):
             wire = await self.client.wire()
             batch = requests[first : first + _MAX_CONCURRENT_REQUESTS]
@@ -222,9 +219,9 @@ class JetStream:
                 results.append(result)
         return results
 
-    async def _call_each(
-        self, subject: str, bodies: Sequence[object], response_type: type[_R], timeout: float | None = None
-    ) -> list[_R | None]:
+    async def _call_each[R: _Response](
+        self, subject: str, bodies: Sequence[object], response_type: type[R], timeout: float | None = None
+    ) -> list[R | None]:
         """Call an endpoint of the API once for each body, and return the responses.
 
         None stands for a stream, consumer or message that does not exist. Any other error is raised.
@@ -232,7 +229,7 @@ class JetStream:
         requests = [
             Request(f"$JS.API.{subject}".encode(), msgspec.json.encode(body) if body else b"") for body in bodies
         ]
-        responses: list[_R | None] = []
+        responses: list[R | None] = []
         for result in await self.request_all(requests, response_type, timeout):
             if isinstance(result, BrokerError) and not isinstance(result, NotFound):
                 raise type(result)(str(result))  # a copy, because callers may share the error

@@ -9,14 +9,13 @@ override any of these methods.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from streamfw.contracts.optional import Contract
 
-ConnectionClass = TypeVar("ConnectionClass", bound=type)
 
-
-def forwards_contracts(contracts: Iterable[type[Contract]]) -> Callable[[ConnectionClass], ConnectionClass]:
+def forwards_contracts[ConnectionClass: type](
+    contracts: Iterable[type[Contract]],
+) -> Callable[[ConnectionClass], ConnectionClass]:
     """Return a decorator that makes a class offer these contracts.
 
     The class is registered with each contract and does not derive from it. `isinstance`, `Contract.of` and

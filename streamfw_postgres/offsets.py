@@ -19,7 +19,7 @@ import secrets
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from importlib import import_module
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import asyncpg
 
@@ -37,7 +37,6 @@ __all__ = ["PostgresOffsets"]
 
 OFFSETS: Final = MigrationSeries.read("stream_offset")
 
-_T = TypeVar("_T")
 _SCHEMES: Final = ("postgres://", "postgresql://")
 _CONNECT_TIMEOUT_SECONDS: Final = 10.0
 _CLOSE_TIMEOUT_SECONDS: Final = 2.0
@@ -108,7 +107,7 @@ class PostgresOffsets(OffsetStore):
         same time. Raises `BrokerError`."""
         return await self.once(self.ensure_table)
 
-    async def once(self, work: Callable[[asyncpg.Connection], Awaitable[_T]]) -> _T:
+    async def once[T](self, work: Callable[[asyncpg.Connection], Awaitable[T]]) -> T:
         """Run `work` on a new connection, and close that afterwards. Raises `BrokerError`."""
         connection = await self.connect()
         try:
@@ -141,7 +140,7 @@ class PostgresOffsets(OffsetStore):
         except DRIVER_ERRORS as error:
             raise self._translate_error(error, "connecting") from error
 
-    async def bounded(self, connection: asyncpg.Connection, work: Awaitable[_T], timeout: float | None = None) -> _T:
+    async def bounded[T](self, connection: asyncpg.Connection, work: Awaitable[T], timeout: float | None = None) -> T:
         """Await a statement with a timeout, and translate its errors.
 
         After a timeout, the connection is closed. Cancelling the statement would need another connection to a server

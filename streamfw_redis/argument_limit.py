@@ -7,11 +7,10 @@ which the script takes apart again.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from .wire import Argument
 
-T = TypeVar("T")
 MAX_ARGUMENTS: Final = 3960  # leaves room for the words of a command, and for the keys that every script has
 _PIECE_BYTES: Final = 512 * 1024  # below the lowest proto-max-bulk-len
 
@@ -35,6 +34,6 @@ def fold_arguments(arguments: Iterable[Argument]) -> list[bytes]:
     return [bytes(piece) for piece in split_into_parts(joined, _PIECE_BYTES)]
 
 
-def split_into_parts(items: Sequence[T], size: int) -> list[Sequence[T]]:
+def split_into_parts[T](items: Sequence[T], size: int) -> list[Sequence[T]]:
     """Divide items into parts of at most `size`."""
     return [items[first : first + size] for first in range(0, len(items), size)]

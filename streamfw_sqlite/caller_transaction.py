@@ -14,7 +14,7 @@ import sqlite3
 from collections.abc import Sequence
 from contextlib import closing
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from streamfw.brokerkit.sql.addresses import SqlAddresses
 from streamfw.brokerkit.sql.callers import ELSEWHERE, OtherDatabase, SqlCallerUnit
@@ -33,7 +33,6 @@ from .private import AiosqliteThread, is_aiosqlite
 from .session import is_connected_to, perform
 from .transaction import HandlerConnection
 
-T = TypeVar("T")
 _TAKE_LOCK: Final = "update streamfw_format set id = id where 0"  # changes no row, but takes the write lock
 
 
@@ -46,7 +45,7 @@ def _is_locked_out(connection: sqlite3.Connection, sql: str) -> bool:
     return False
 
 
-def _read_empty_tables(reading: Work[T]) -> T:
+def _read_empty_tables[T](reading: Work[T]) -> T:
     """Run a read on freshly created tables in memory.
 
     That gives the right result for a file without streamfw's tables.
@@ -56,7 +55,7 @@ def _read_empty_tables(reading: Work[T]) -> T:
         return perform(reading, empty)
 
 
-async def _run_or_migrate(session: Session, statement: Work[T]) -> T:
+async def _run_or_migrate[T](session: Session, statement: Work[T]) -> T:
     """Run one statement, and again after a migration if the file lacks its table or one of its columns."""
     try:
         return await statement(session)
@@ -92,7 +91,7 @@ class CallerTransaction(SqlCallerUnit):
     def _address(self) -> str:
         return f"SQLite {self._path}"
 
-    async def _run_on(self, work: Work[T], writes: bool, driver: object) -> T | OtherDatabase:
+    async def _run_on[T](self, work: Work[T], writes: bool, driver: object) -> T | OtherDatabase:
         """Run `work` on the connection `driver`, in the thread that it belongs to.
 
         Returns `ELSEWHERE` if it is connected to another file. With `writes`, a transaction is begun if none is open.
@@ -142,7 +141,7 @@ class CallerTransaction(SqlCallerUnit):
         """See `CallerUnit.addresses`. A publish follows, so reads take the write lock too."""
         return SqlAddresses(self._queues.dialect, self._write, self._write)
 
-    async def _read(self, reading: Work[T]) -> T:
+    async def _read[T](self, reading: Work[T]) -> T:
         """Read without taking a lock or creating a table. A file that lacks streamfw's tables has no records."""
         try:
             return await self._in_our_database(partial(self._run_on, reading, False))
@@ -151,7 +150,7 @@ class CallerTransaction(SqlCallerUnit):
                 raise
         return _read_empty_tables(reading)
 
-    async def _write(self, writing: Work[T], added_tables: bool = True) -> T:
+    async def _write[T](self, writing: Work[T], added_tables: bool = True) -> T:
         """Write, after creating the tables that are missing.
 
         Tables can be missing because the app has never run. With `added_tables`, the write also needs tables of later

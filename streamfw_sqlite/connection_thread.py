@@ -18,14 +18,13 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from streamfw.errors import BrokerClosed, BrokerRefused
 
 from .errors import result_code, translated
 from .settings import Settings
 
-T = TypeVar("T")
 # A queued call: the function, the future for its result, and the event loop of that future.
 _Job: TypeAlias = tuple[Callable[[], object], asyncio.Future[Any], asyncio.AbstractEventLoop]
 WATCH_INTERVAL: Final = 0.05  # seconds between two checks for commits of other connections
@@ -73,7 +72,7 @@ class ConnectionThread:
         self._is_closed = False
         self.is_read_only = False  # if set before the first call, the file is neither created nor converted to WAL mode
 
-    def call(self, function: Callable[[], T], translate: bool = True) -> asyncio.Future[T]:
+    def call[T](self, function: Callable[[], T], translate: bool = True) -> asyncio.Future[T]:
         """Queue a call, and return the future of its result. The call also runs if the future is cancelled.
 
         With `translate`, errors of sqlite3 are raised as a `BrokerError`.
@@ -92,7 +91,7 @@ class ConnectionThread:
         if self._is_closed:
             raise BrokerClosed(f"the connection to SQLite {self._settings.path} was closed")
 
-    def call_translating(self, function: Callable[[], T]) -> T:
+    def call_translating[T](self, function: Callable[[], T]) -> T:
         """Call a function in the current thread, and raise the errors of sqlite3 as a `BrokerError`."""
         try:
             return function()

@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import sqlite3
 from collections.abc import Callable
-from typing import TypeVar
 
 from streamfw.brokerkit.leases.table import FailureType
 from streamfw.brokerkit.sql.database import Database, Work
@@ -22,8 +21,6 @@ from .errors import classify_failure
 from .session import SqliteDialect, perform
 from .settings import Settings
 from .transaction import SqliteTransaction, WriteLock
-
-T = TypeVar("T")
 
 
 class SqliteDatabase(Database):
@@ -49,18 +46,18 @@ class SqliteDatabase(Database):
         """Let `read` leave the file as it is, or missing. Call it before any other method, and write nothing."""
         self._reader.is_read_only = True
 
-    async def read(self, work: Work[T]) -> T:
+    async def read[T](self, work: Work[T]) -> T:
         """See `Database.read`."""
         return await self._reader.call(lambda: perform(work, self._reader.connection))
 
-    async def call_in_reader(self, function: Callable[[], T]) -> T:
+    async def call_in_reader[T](self, function: Callable[[], T]) -> T:
         """Call a blocking function in the reader's thread.
 
         An executor would not do, because a `SyncApp` stops in ``atexit``, when executors no longer accept work.
         """
         return await self._reader.call(function)
 
-    async def write(self, work: Work[T]) -> T:
+    async def write[T](self, work: Work[T]) -> T:
         """Run work in a transaction of its own, after any handler's transaction that is ahead of it; see
         `Database.write`.
         """
@@ -70,7 +67,7 @@ class SqliteDatabase(Database):
         self.write_lock.end_turn()
         return await self.write_lock.write(work)
 
-    async def renew(self, work: Work[T], read_instead: Work[T]) -> T:
+    async def renew[T](self, work: Work[T], read_instead: Work[T]) -> T:
         """Renew leases with `work`; see `Database.renew`.
 
         A renewal must not wait for a handler. So if a handler's transaction has the write lock, it is given `work` to
@@ -83,7 +80,7 @@ class SqliteDatabase(Database):
             await current.state_changed.wait()  # it is just beginning or ending
         return await self.write_lock.write(work)
 
-    async def write_or_join(self, work: Work[T]) -> T:
+    async def write_or_join[T](self, work: Work[T]) -> T:
         """Like `write`, but in the calling handler's transaction if that has the write lock, because `write` would wait
         for it.
         """

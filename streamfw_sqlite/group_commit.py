@@ -14,14 +14,13 @@ import sqlite3
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NoReturn, TypeVar, cast
+from typing import Final, NoReturn, cast
 
 from streamfw.brokerkit.sql.database import Session, Work
 
 from .connection_thread import ConnectionThread
 from .session import perform
 
-T = TypeVar("T")
 # The comment makes this text differ from a handler's "commit". sqlite3 caches prepared statements by their text, and a
 # cached one skips the authorizer that forbids a handler to commit.
 COMMIT: Final = "commit -- streamfw"
@@ -38,7 +37,7 @@ class GroupCommit:
         self._results: deque[object] = deque()  # of committed writes that have not returned yet
         self._to_run_alone = 0  # how many of the waiting writes were in a group that failed
 
-    def write(self, work: Work[T]) -> asyncio.Future[T]:
+    def write[T](self, work: Work[T]) -> asyncio.Future[T]:
         """Queue work, and return its result after the commit. Raises `BrokerClosed`."""
         self._writer.require_open()
         self._waiting.append(work)

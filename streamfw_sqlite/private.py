@@ -9,11 +9,9 @@ from __future__ import annotations
 import sqlite3
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from streamfw.brokerkit.private import PrivateParts
-
-T = TypeVar("T")
 
 # The private names, checked before their first use. The arguments are the library, a version that has the names, and
 # what fails without them.
@@ -46,12 +44,12 @@ class AiosqliteThread:
         """Whether its thread takes calls."""
         return bool(self._driver._running)
 
-    def call(self, function: Callable[..., T], *args: object) -> Awaitable[T]:
+    def call[T](self, function: Callable[..., T], *args: object) -> Awaitable[T]:
         """Queue a call in its thread."""
         queued: Awaitable[T] = self._driver._execute(function, *args)
         return queued
 
-    def call_directly(self, function: Callable[[], T]) -> Awaitable[T]:
+    def call_directly[T](self, function: Callable[[], T]) -> Awaitable[T]:
         """Like `call`, but bypasses the replacement that `intercept` has set."""
         queued: Awaitable[T] = type(self._driver)._execute(self._driver, function)
         return queued

@@ -12,7 +12,7 @@ import os
 import sqlite3
 import time
 from collections.abc import Collection, Mapping, Sequence
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from streamfw.brokerkit import header_column
 from streamfw.brokerkit.sql.database import Dialect, ResultRow, Session, Work, qmarks
@@ -22,7 +22,6 @@ from streamfw.message import Outgoing
 
 from .variables import LOWEST_VARIABLE_LIMIT, fit_variable_limit
 
-T = TypeVar("T")
 _MAX_LIST_VARIABLES: Final = 500  # of a list that is not sent as JSON
 _PAGE_BYTES: Final = 4096
 _LEASE_PADDING: Final = b" " * 16  # as long as the token and the time of a lease
@@ -154,7 +153,7 @@ class _SqliteSession:
             return blob.read(size)
 
 
-def perform(work: Work[T], connection: sqlite3.Connection) -> T:
+def perform[T](work: Work[T], connection: sqlite3.Connection) -> T:
     """Run work to its end. Raises the errors of sqlite3."""
     coroutine = work(_SqliteSession(connection))
     try:

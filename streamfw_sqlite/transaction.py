@@ -31,7 +31,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Any, Final, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, TypeAlias
 
 from streamfw.brokerkit.sql.database import Work
 from streamfw.contracts.store.sql import Loan
@@ -49,7 +49,6 @@ from .private import AiosqliteThread, is_aiosqlite
 from .session import is_connected_to, perform
 from .settings import Settings
 
-T = TypeVar("T")
 Values: TypeAlias = Sequence[object] | Mapping[str, object]
 _LONG_TRANSACTION: Final = 0.02  # seconds with the lock, after which other processes get a chance to take it
 _WAITS_FOR_ITSELF: Final = (
@@ -157,7 +156,7 @@ class WriteLock:
         self.current = None
         self._turn_lock.release()
 
-    def write(self, work: Work[T]) -> asyncio.Future[T]:
+    def write[T](self, work: Work[T]) -> asyncio.Future[T]:
         """Queue work outside of a handler's transaction, while there is no `current` one."""
         return self._commits.write(work)
 
@@ -275,7 +274,7 @@ class SqliteTransaction:
             raise ended_in_handler_error()
         return self._driver
 
-    def _queue_call(self, function: Callable[[], T], translate: bool = True) -> Awaitable[T]:
+    def _queue_call[T](self, function: Callable[[], T], translate: bool = True) -> Awaitable[T]:
         """Queue a call behind the handler's statements: in aiosqlite's thread if the handler uses that, and else in the
         writer's.
         """
@@ -284,7 +283,7 @@ class SqliteTransaction:
             return self._writer.call(function, translate)
         return thread.call_directly(partial(self._writer.call_translating, function) if translate else function)
 
-    async def _intercept_aiosqlite(self, function: Callable[..., T], *args: object, **kwargs: object) -> T:
+    async def _intercept_aiosqlite[T](self, function: Callable[..., T], *args: object, **kwargs: object) -> T:
         """Run a call of aiosqlite, and refuse a statement after the transaction's end.
 
         The calls are intercepted because SQLAlchemy does not report all of them, such as the fetches of a streamed
@@ -298,11 +297,11 @@ class SqliteTransaction:
 
         return await self._call_interruptibly(run, translate=False)
 
-    async def call(self, function: Callable[[sqlite3.Connection], T], translate: bool = False) -> T:
+    async def call[T](self, function: Callable[[sqlite3.Connection], T], translate: bool = False) -> T:
         """Call a function with the open connection, in its thread. A cancellation interrupts its statement."""
         return await self._call_interruptibly(lambda: function(self._require_open()), translate)
 
-    async def _call_interruptibly(self, function: Callable[[], T], translate: bool) -> T:
+    async def _call_interruptibly[T](self, function: Callable[[], T], translate: bool) -> T:
         """Queue a call whose statement is interrupted if the caller is cancelled."""
         cancelled = threading.Event()
 
@@ -324,7 +323,7 @@ class SqliteTransaction:
             cancelled.set()
             raise
 
-    async def run(self, work: Work[T]) -> T:
+    async def run[T](self, work: Work[T]) -> T:
         """Run work in this transaction, behind the handler's calls."""
         return await self.call(lambda driver: perform(work, driver), translate=True)
 
@@ -446,12 +445,12 @@ class HandlerConnection:
 
         return await self._call_watched(run, sql)
 
-    async def call(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def call[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Call a blocking function with the connection of sqlite3, in its thread. It cannot end the transaction:
         that raises `BrokerRefused`. Its ``row_factory`` and ``text_factory`` last until it returns."""
         return await self._call_watched(lambda driver: _call_guarded(function, driver, self._transaction.write_lock))
 
-    async def _call_watched(self, function: Callable[[sqlite3.Connection], T], sql: str = "") -> T:
+    async def _call_watched[T](self, function: Callable[[sqlite3.Connection], T], sql: str = "") -> T:
         with self._transaction.watch.statement(sql):
             return await self._transaction.call(function)
 
@@ -465,7 +464,9 @@ def _after_call(driver: sqlite3.Connection) -> bool:
     return driver.in_transaction
 
 
-def _call_guarded(function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connection, write_lock: WriteLock) -> T:
+def _call_guarded[T](
+    function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connection, write_lock: WriteLock
+) -> T:
     """Call a function of the service, and refuse any statement that would end the transaction.
 
     If the function committed by itself, each retry of its message would repeat its writes.

@@ -7,7 +7,7 @@ import inspect
 import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar, overload
+from typing import overload
 
 from streamfw import App
 from streamfw.engine.publishing.replies import ReplyInbox
@@ -15,7 +15,6 @@ from streamfw.engine.runtime.pump import Pump
 
 __all__ = ["BEFORE_TIMERS", "PATIENCE", "blocks_a_session", "eventually", "eventually_blocking", "worked_off"]
 
-T = TypeVar("T")
 
 PATIENCE = 60.0
 """Seconds after which a wait counts as a hang. A passing test never waits this long."""
@@ -28,9 +27,9 @@ _SLOW_POLL = 0.05
 
 
 @overload
-async def eventually(condition: Callable[[], Awaitable[T]], deadline: float = ..., message: str = ...) -> T: ...
+async def eventually[T](condition: Callable[[], Awaitable[T]], deadline: float = ..., message: str = ...) -> T: ...
 @overload
-async def eventually(condition: Callable[[], T], deadline: float = ..., message: str = ...) -> T: ...
+async def eventually[T](condition: Callable[[], T], deadline: float = ..., message: str = ...) -> T: ...
 async def eventually(condition: Callable[[], object], deadline: float = PATIENCE, message: str = "") -> object:
     """Wait until `condition` (a function or a coroutine function) is true, and return what it returned.
 
@@ -64,7 +63,7 @@ async def worked_off(left: Callable[[], Awaitable[int] | int], message: str = ""
         await asyncio.sleep(_SLOW_POLL)
 
 
-def eventually_blocking(condition: Callable[[], T], deadline: float = PATIENCE, message: str = "") -> T:
+def eventually_blocking[T](condition: Callable[[], T], deadline: float = PATIENCE, message: str = "") -> T:
     """The same for a test without an event loop."""
     began = time.monotonic()
     while True:

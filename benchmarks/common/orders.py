@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 import msgspec
 
 BATCH, PUBLISHERS = 100, 100
 CUSTOMERS = 1000
-T = TypeVar("T")
 
 
 class Order(msgspec.Struct):
@@ -35,6 +33,6 @@ async def noop(order: Order) -> None: ...
 async def noop_batch(orders: list[Order]) -> None: ...
 
 
-async def spread(publish: Callable[[Sequence[T]], Awaitable[None]], items: Sequence[T]) -> None:
+async def spread[T](publish: Callable[[Sequence[T]], Awaitable[None]], items: Sequence[T]) -> None:
     """Let `PUBLISHERS` tasks each publish their share."""
     await asyncio.gather(*(publish(items[place::PUBLISHERS]) for place in range(PUBLISHERS)))

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 __all__ = ["blocking", "run"]
 
 
-def run(main: Coroutine[Any, Any, T], loop: str) -> T:
+def run[T](main: Coroutine[Any, Any, T], loop: str) -> T:
     """Run a coroutine on a new loop: ``asyncio`` or ``uvloop``."""
     factory = None
     if loop == "uvloop":
@@ -22,7 +20,7 @@ def run(main: Coroutine[Any, Any, T], loop: str) -> T:
         return runner.run(main)
 
 
-def blocking(job: Callable[[int], Awaitable[T]], loop: str, patience: float = 180) -> Callable[[int], T]:
+def blocking[T](job: Callable[[int], Awaitable[T]], loop: str, patience: float = 180) -> Callable[[int], T]:
     """Return a job as the ``run`` of a case. It fails after `patience` seconds, to let the others run."""
 
     async def limited(count: int) -> T:

@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import datetime
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 import msgspec
 import pydantic
@@ -20,7 +20,6 @@ COMMIT_INTERVAL = 0.2  # seconds between commits of Kafka's offsets: streamfw's 
 PATIENCE = 120  # seconds
 WARM = "warm"
 COMPLETE = "complete"
-T = TypeVar("T")
 
 
 class Plan(msgspec.Struct, kw_only=True):
@@ -128,7 +127,7 @@ class Work:
         else:
             print(f"{self._handled} calls for {different} of {count} messages", flush=True)
 
-    async def handle_all(self, items: Iterable[T], read: Callable[[T], Order]) -> None:
+    async def handle_all[T](self, items: Iterable[T], read: Callable[[T], Order]) -> None:
         """Handle a batch. A loop needs no coroutine for an empty handler, so it is spared that cost."""
         shared = iter(items)
 

@@ -38,7 +38,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from io import TextIOWrapper
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
@@ -78,7 +77,6 @@ from streamfw.brokerkit import (
     dead_letter_headers,
 )
 
-T = TypeVar("T")
 POLL = 0.05  # seconds between two checks for messages
 ADOPT = 1.0  # seconds between two checks for dead processes
 MAX_BODY = 16 * 1024 * 1024
@@ -197,7 +195,7 @@ class FileConnection(Connection):
         if self._closed:
             raise BrokerClosed(f"the connection to {self._directory} is closed")
 
-    async def work(self, call: Callable[..., T], *arguments: object) -> T:
+    async def work[T](self, call: Callable[..., T], *arguments: object) -> T:
         """Run blocking I/O in a thread, and translate its errors."""
         self.alive()
         try:

@@ -6,7 +6,7 @@ import asyncio
 import signal
 import sys
 from collections.abc import Coroutine
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 import typer
@@ -16,8 +16,6 @@ from streamfw import StreamError
 
 from .demo import DemoFailed, demo, progress_bar
 from .report import show
-
-T = TypeVar("T")
 
 
 def main(
@@ -57,7 +55,7 @@ def main(
     raise typer.Exit(1 if report.differences else 0)
 
 
-async def until_signal(work: Coroutine[object, object, T]) -> T:
+async def until_signal[T](work: Coroutine[object, object, T]) -> T:
     """Let SIGTERM do what SIGINT does: cancel, and so clean up."""
     task = asyncio.current_task()
     assert task is not None

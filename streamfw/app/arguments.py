@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from streamfw.broker import Broker
@@ -23,7 +23,6 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import ConfigError
 from streamfw.util.conversions import name_text, url_text
 
-T = TypeVar("T")
 # The arguments of every live app in this process, by `id`. An environment variable that one app ignores may be meant
 # for another app.
 _ARGUMENTS_OF_ALL_APPS: Final[WeakValueDictionary[int, AppArguments]] = WeakValueDictionary()
@@ -65,7 +64,7 @@ class AppArguments:
         self.components = self._as_list("components", components)
         _ARGUMENTS_OF_ALL_APPS[id(self)] = self
 
-    def _as_list(self, option: str, values: Iterable[T]) -> list[T]:
+    def _as_list[T](self, option: str, values: Iterable[T]) -> list[T]:
         """Return the values of an option as a list.
 
         If they are not a collection, record a mistake and return an empty list.

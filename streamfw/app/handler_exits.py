@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.util.user_task import ExitInTask
-
-T = TypeVar("T")
 
 
 def contain_handler_exits(loop: asyncio.AbstractEventLoop) -> None:
@@ -32,7 +30,7 @@ def _create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> 
     return task
 
 
-async def _without_exit(work: Coroutine[object, None, T]) -> T:
+async def _without_exit[T](work: Coroutine[object, None, T]) -> T:
     try:
         return await work
     except SystemExit as error:

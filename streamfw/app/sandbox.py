@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
-from typing import ClassVar, Protocol, TypeVar
+from typing import ClassVar, Protocol
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -32,8 +32,6 @@ from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.errors import needs_test_app
-
-A = TypeVar("A")
 
 
 class Harness(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,7 +66,7 @@ class Sandbox(Protocol):
     def relays_instead_of(self, app: object) -> bool:
         """Return whether a live test app relays the outbox of `app`, which has no handlers and so need not run."""
 
-    def copy_for(self, app: A, publishes_only: bool) -> A | None:
+    def copy_for[A](self, app: A, publishes_only: bool) -> A | None:
         """Return a running copy of `app` on which blocking calls are made instead, or None to make them on `app`.
         `publishes_only` says that the caller would not start the subscribers of `app`."""
 

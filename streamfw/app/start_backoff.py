@@ -6,13 +6,11 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from streamfw.brokerkit.backoff import backoff
 from streamfw.errors import BrokerError, BrokerUnavailable
 
 logger = logging.getLogger("streamfw")
-T = TypeVar("T")
 
 
 class StartBackoff:
@@ -26,7 +24,7 @@ class StartBackoff:
         """Let later steps, such as those of a late broker, retry without a limit."""
         self.deadline = None
 
-    async def retry(self, description: str, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry[T](self, description: str, attempt: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `attempt`, and repeat it after each transient `BrokerError`.
 
         At the deadline, raises the last such error or `BrokerUnavailable`.

@@ -11,14 +11,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
 from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final
 
 from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.util.refusal import UnsupportedMethod
 
-A = TypeVar("A")
-P = ParamSpec("P")
-R = TypeVar("R")
 _WEB_APP_REMEDY: Final = "write FastAPI(lifespan=lifespan(app)), with `lifespan` from streamfw.integrations.asgi"
 _NOT_A_LIFESPAN: Final = f"app.running is not the lifespan of a web application: {_WEB_APP_REMEDY}"
 _START_REMEDIES: Final = (
@@ -53,7 +50,7 @@ _REMEDIES_BY_METHOD: Final = {
 }
 
 
-class Running(Generic[A]):
+class Running[A]:
     """What `App.running` returns: an async context manager that gives the app. Like those of `asynccontextmanager`,
     it can also decorate an async function."""
 
@@ -70,7 +67,7 @@ class Running(Generic[A]):
         explain_task_method(error)  # adds advice if the body has called a method of another framework's tasks
         return await self._context.__aexit__(error_type, error, traceback)
 
-    def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+    def __call__[**P, R](self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
         # A web application, recognised by its `router`, calls its lifespan with itself as the argument.
         if hasattr(function, "router"):
             raise TypeError(_NOT_A_LIFESPAN)
@@ -96,7 +93,7 @@ class Running(Generic[A]):
             )
 
 
-def running_context_manager(
+def running_context_manager[A, **P](
     method: Callable[Concatenate[A, P], AsyncIterator[A]],
 ) -> Callable[Concatenate[A, P], Running[A]]:
     """Decorate `App.running` as `asynccontextmanager` would, but return a `Running`, which explains wrong uses."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import Literal, TypeVar
+from typing import Literal
 from urllib.parse import unquote
 
 import msgspec
@@ -28,7 +28,6 @@ class _Node(msgspec.Struct, rename="camel", kw_only=True):
     ref: str | None = field(name="$ref", default=None)
 
 
-P = TypeVar("P", bound=_Node)
 _Type = Literal["null", "boolean", "integer", "number", "string", "array", "object"]
 
 
@@ -178,7 +177,7 @@ class Document:
         messages = owner.messages or (self.resolved(owner.channel).messages.values() if owner.channel else ())
         return [self.resolved(message) for message in messages] or [Message()]  # without any, it allows every message
 
-    def resolved(self, part: P) -> P:
+    def resolved[P: _Node](self, part: P) -> P:
         """Return the part that a reference leads to. Any other is returned as it is."""
         visited = set[str]()
         while part.ref is not None:
@@ -188,7 +187,7 @@ class Document:
             part = self._look_up(part.ref, type(part))
         return part
 
-    def _look_up(self, ref: str, cls: type[P]) -> P:
+    def _look_up[P: _Node](self, ref: str, cls: type[P]) -> P:
         """Return the node at a JSON pointer within the document, converted to `cls`."""
         if isinstance(cached := self._targets.get((ref, cls)), cls):
             return cached

@@ -13,14 +13,13 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
 from .secrets import SecretUnavailable
 
-T = TypeVar("T")
 _PROBE_INTERVAL_SECONDS: Final = 2.0
 _MAX_LOGGED_CAUSES: Final = 8  # remembered in one outage, so that they are not logged again
 
@@ -41,7 +40,7 @@ class Admission:
         self.refusal: str | None = None
         """The reason of the last refusal, until a login works again. See `Connection.locked_out`."""
 
-    async def connect(self, connecting: Awaitable[T]) -> T:
+    async def connect[T](self, connecting: Awaitable[T]) -> T:
         """Return the new connection. Raises `BrokerError`, which is transient if any connection has worked."""
         try:
             connection = await connecting

@@ -10,22 +10,20 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from streamfw.errors import BrokerClosed, BrokerRefused
 
 __all__ = ["Combined"]
 
 logger = logging.getLogger("streamfw")
-T = TypeVar("T")
-R = TypeVar("R")
 _MAX_ITEMS_PER_CALL: Final = 1000  # unless a single caller has more
 # How many iterations of the event loop `gathers` waits. It is more than one, because a worker may yield before its next
 # message.
 _GATHER_ITERATIONS: Final = 3
 
 
-class _Request(Generic[T, R]):
+class _Request[T, R]:
     """The items of one caller, and the future for their results."""
 
     __slots__ = ("done", "items", "loop")
@@ -36,7 +34,7 @@ class _Request(Generic[T, R]):
         self.done: asyncio.Future[Sequence[R]] = self.loop.create_future()
 
 
-class Combined(Generic[T, R]):
+class Combined[T, R]:
     """Calls `call` with the items of all callers that wait, and gives each caller its results. `call` returns one
     result per item.
 

@@ -53,7 +53,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import count
 from logging import Logger
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from streamfw.contracts.solo import Solo
 from streamfw.contracts.supervisor import Supervisor
@@ -78,8 +78,6 @@ __all__ = [
     "together",
 ]
 
-DeliveryT = TypeVar("DeliveryT", bound=Delivery)
-_DeliveryT_contra = TypeVar("_DeliveryT_contra", bound=Delivery, contravariant=True)
 
 ALONE: Final = 100
 """The level of `recovered` for a message that started while no other handler ran in its process."""
@@ -212,23 +210,23 @@ async def bury(
         await pause()
 
 
-class Evidence(Protocol[_DeliveryT_contra]):
+class Evidence[DeliveryT: Delivery](Protocol):
     """The facts that a source knows and stores about its suspects."""
 
-    async def rests(self, seconds: float, but: Sequence[_DeliveryT_contra] = ()) -> bool:
+    async def rests(self, seconds: float, but: Sequence[DeliveryT] = ()) -> bool:
         """Wait at most `seconds` until no delivery of the source runs or is about to. Return whether that is so. `but`:
         suspects that were not delivered yet."""
 
-    async def note_begin(self, suspects: Sequence[_DeliveryT_contra], alone: bool) -> bool:
+    async def note_begin(self, suspects: Sequence[DeliveryT], alone: bool) -> bool:
         """Store that the suspects begin. If `alone` is True, there is one suspect, and a crash proves it guilty. Return
         False if the suspects must not begin after all. May raise `BrokerError`."""
 
-    async def note_end(self, suspects: Sequence[_DeliveryT_contra], survived: bool) -> None:
+    async def note_end(self, suspects: Sequence[DeliveryT], survived: bool) -> None:
         """Store that other handlers run again. If `survived` is True, a later crash does not prove the suspect guilty,
         which matters while it is unsettled. After a `BrokerError`, the suspect stays alone and the call is repeated."""
 
 
-class Isolator(Generic[DeliveryT]):
+class Isolator[DeliveryT: Delivery]:
     """Runs the suspects of one source while no other handler runs in the process.
 
     - `active`: the other handlers are stopped. The source must deliver nothing else meanwhile.

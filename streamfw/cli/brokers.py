@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -42,10 +42,6 @@ from .app_loading import DJANGO_TASKS_APP, django_tasks_app, ignoring_refusals, 
 from .output import CommandError, warn, warn_of_placeholders
 
 __all__ = ["BrokerKind", "Place", "on_broker", "places_of"]
-
-T = TypeVar("T")
-B = TypeVar("B", bound=Broker)
-C = TypeVar("C", bound=Connection)
 
 
 def broker_of_command(url: str | None) -> Broker:
@@ -300,7 +296,7 @@ def _choose_first(places: Sequence[Place]) -> Place:
     return first
 
 
-def on_broker(broker: Broker, do: Callable[[Connection], Awaitable[T]]) -> T:
+def on_broker[T](broker: Broker, do: Callable[[Connection], Awaitable[T]]) -> T:
     """Connect, and return what `do` returns. Raises `CommandError` instead of creating a database."""
     require_data(broker)
 
@@ -328,7 +324,7 @@ async def require_queue(connection: Connection, name: str, subscriptions: Sequen
         raise CommandError(f"there is no queue {name!r}{near(name, sorted(names))}")
 
 
-class BrokerKind(Generic[B, C]):
+class BrokerKind[B: Broker, C: Connection]:
     """Lets the commands of a back end's package find their own kind of broker, with precise types.
 
     `broker` and `connection` are the package's classes. `connection` serves only the type checker. `example` is a URL
@@ -359,7 +355,7 @@ class BrokerKind(Generic[B, C]):
             warn(f"the app reads {name!r} from {others[0].broker.describe()}, so this does not concern its subscribers")
         return cast(B, _choose_first(_places_reading(name, places) or places).broker)
 
-    def on(self, broker: B, do: Callable[[C], Awaitable[T]]) -> T:
+    def on[T](self, broker: B, do: Callable[[C], Awaitable[T]]) -> T:
         """Connect, and return what `do` returns."""
         return on_broker(broker, lambda connection: do(cast(C, connection)))
 

@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated
 
 import msgspec
 import typer
@@ -84,8 +84,6 @@ from .output import (
 from .status import depths_with_brokers, raise_all
 from .typer_program import Program
 
-T = TypeVar("T")
-
 commands = Program(help="Look at dead letters, retry them, or delete them.", invoke_without_command=True)
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Where the dead letters are, as in orders.dead.")]
@@ -102,7 +100,7 @@ _MAX_LETTERS_INSPECTED = 10_000  # the most letters that are shown with details
 
 
 @dataclass(frozen=True)
-class _Result(Generic[T]):
+class _Result[T]:
     """The `value` that a command's work has returned.
 
     `correct_name` is set if the user has given the name of a queue whose dead letters wait at another name.
@@ -146,7 +144,7 @@ class _DeadLetterTarget(msgspec.Struct, frozen=True):
     app: str | None
     group: str | None
 
-    def run(self, work: Callable[[DeadLetters], Awaitable[T]], verb: str = "list", *options: str) -> _Result[T]:
+    def run[T](self, work: Callable[[DeadLetters], Awaitable[T]], verb: str = "list", *options: str) -> _Result[T]:
         """Connect, and call `work` with the dead letters. Raises `CommandError` if there is no such queue.
 
         If the dead letters wait at another name, the command `verb` is suggested with that name and the `options`.
@@ -202,7 +200,7 @@ class _DeadLetterTarget(msgspec.Struct, frozen=True):
         command = suggest_command(broker, "dlq", verb, correct_name, *options, *group)
         warn(f"the dead letters of {self.name} are at {correct_name}, so give that name: `{command}`")
 
-    def describe_empty(self, result: _Result[T]) -> str:
+    def describe_empty[T](self, result: _Result[T]) -> str:
         """Return the sentence to print for a result without letters."""
         if result.correct_name is not None:
             return f"Nothing is at {self.name} itself."

@@ -14,7 +14,6 @@ The texts mention these parts of streamfw:
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
-from typing import TypeVar
 
 from streamfw.broker import Broker
 from streamfw.brokerkit.own_tables.guarantees import table_guarantees
@@ -27,7 +26,6 @@ from streamfw.observe.promises import standing_of, title_of
 from streamfw.orm.base import Orm
 from streamfw.outbox import Tracked
 
-Row = TypeVar("Row", bound=Hashable)
 _TRANSACTION_IN_STORE = (
     "in the store {!r}, with an inbox and an outbox: the writes happen once, two messages with one id count as one, "
     "and what the handler publishes is sent at least once"
@@ -74,7 +72,9 @@ def notable_guarantees(subscriber: BuiltSubscriber, broker: Broker, store: str |
     }
 
 
-def group_by_handlers(rows_by_handler: Iterable[tuple[str, Iterable[Row]]]) -> dict[tuple[str, ...], list[Row]]:
+def group_by_handlers[Row: Hashable](
+    rows_by_handler: Iterable[tuple[str, Iterable[Row]]],
+) -> dict[tuple[str, ...], list[Row]]:
     """Group the rows of a table by the handlers that share them, so that each row is shown once.
 
     The rows that most handlers have come first.

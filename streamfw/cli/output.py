@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from contextvars import ContextVar
 from functools import wraps
-from typing import TYPE_CHECKING, Annotated, ParamSpec, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Annotated, TypeAlias, cast
 
 import msgspec
 import typer
@@ -46,8 +46,6 @@ if TYPE_CHECKING:
 
 __all__ = ["AppOption", "AsJson", "BrokerUrl", "CommandError", "reporting", "say", "say_json", "table"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 BrokerUrl: TypeAlias = Annotated[
     str | None,
@@ -237,7 +235,7 @@ def at_command_end(callback: Callable[[], object]) -> None:
         cleanups.callback(callback)
 
 
-def reporting(command: Callable[P, T]) -> Callable[P, T]:
+def reporting[**P, T](command: Callable[P, T]) -> Callable[P, T]:
     """Decorate a command, so that it prints a `StreamError` without a traceback, and exits with 1.
 
     An `ExceptionGroup` is treated alike if it has only such errors. While the command runs, the commands that it

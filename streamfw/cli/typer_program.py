@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 import typer
 from typer.core import TyperArgument, TyperCommand, TyperGroup
@@ -20,8 +20,6 @@ from typer.models import ArgumentInfo
 
 from streamfw.errors.passwords import without_passwords
 from streamfw.util.printable import printable
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _without_flag_types(parameters: list[Any]) -> list[Any]:
@@ -127,6 +125,6 @@ class Program(typer.Typer):
     def __init__(self, **options: Any) -> None:
         super().__init__(cls=_Group, pretty_exceptions_enable=False, **options)
 
-    def command(self, name: str | None = None, **options: Any) -> Callable[[F], F]:
+    def command[F: Callable[..., Any]](self, name: str | None = None, **options: Any) -> Callable[[F], F]:
         """Register a command like `typer.Typer.command`, with the corrections of this module."""
         return super().command(name, cls=_Command, **options)

@@ -24,13 +24,12 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Final, Protocol, TypeAlias, TypeVar
+from typing import Final, Protocol, TypeAlias
 
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable
 from streamfw.errors.tracebacks import summary_of
 from streamfw.util.cancellation import ended
 
-T = TypeVar("T")
 log = logging.getLogger("streamfw")
 _ATTRIBUTE: Final = "_streamfw_supervisor"  # the attribute in which `supervisor_of` keeps an owner's supervisor
 RECOVERY_SECONDS = 5.0  # time without an error, after which a step works although it has not returned
@@ -96,7 +95,7 @@ class Supervisor:
 
     # -- starting
 
-    def call(self, name: str, work: Coroutine[object, None, T]) -> asyncio.Task[T]:
+    def call[T](self, name: str, work: Coroutine[object, None, T]) -> asyncio.Task[T]:
         """Run work in a task.
 
         Its result or error is only for the callers that await the task, and there may be none.
@@ -107,7 +106,7 @@ class Supervisor:
         task.add_done_callback(self._forget_task)
         return task
 
-    def spawn(self, name: str, work: Coroutine[object, None, T]) -> asyncio.Task[T]:
+    def spawn[T](self, name: str, work: Coroutine[object, None, T]) -> asyncio.Task[T]:
         """Run work once. Any error but `BrokerClosed` fails the owner. After `close`, the work does not start."""
         task = self.call(name, work)
         task.add_done_callback(lambda _: self._fail_owner_on_error(name, task))
@@ -261,7 +260,7 @@ async def sleep_or_wake(seconds: float, wake: asyncio.Event | None = None) -> No
             await (wake or asyncio.Event()).wait()  # without `wake`, sleep for ever
 
 
-async def with_timeout(seconds: float, response: Awaitable[T]) -> T:
+async def with_timeout[T](seconds: float, response: Awaitable[T]) -> T:
     """Await the response of a server. Raises `BrokerUnavailable` after `seconds`."""
     timeout = asyncio.timeout(seconds)
     try:

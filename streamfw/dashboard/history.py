@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from .watcher import RECENT_SECONDS
 
@@ -23,10 +23,7 @@ class _Reading(Protocol):
     def at(self) -> float: ...
 
 
-R = TypeVar("R", bound=_Reading)
-
-
-class History(Generic[R]):
+class History[R: _Reading]:
     """A series of readings, such as a queue's depths. Iterating starts at the oldest.
 
     `merge` combines an earlier and a later reading into one, at the time of the later. `recent` has the unmerged ones.

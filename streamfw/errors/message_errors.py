@@ -5,15 +5,14 @@ The error's own text comes from a decoder, and goes only into the dead letter.
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 from streamfw.errors import MessageError
 
-_E = TypeVar("_E", bound=MessageError)
 _ATTRIBUTE: Final = "_streamfw_log_text"  # an attribute also travels from a child process
 
 
-def with_log_text(error: _E, text: str | None = None) -> _E:
+def with_log_text[E: MessageError](error: E, text: str | None = None) -> E:
     """Give `error` a text without values of the message, and return it. None: its own text has no such values."""
     vars(error)[_ATTRIBUTE] = str(error) if text is None else text
     return error

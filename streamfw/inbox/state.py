@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.store.marks import Marks
@@ -17,8 +16,6 @@ from streamfw.contracts.worker_state import untimed
 from streamfw.errors import BrokerError, BrokerRefused
 
 from .locks import IdLocks
-
-ResultT = TypeVar("ResultT")
 
 
 class InboxState:
@@ -42,7 +39,7 @@ class InboxState:
         self.replaced_error: BrokerRefused | None = None
         self.stopping = asyncio.Event()  # set at a stop, and with `replaced_error`
 
-    async def await_store(self, request: Awaitable[ResultT]) -> ResultT:
+    async def await_store[ResultT](self, request: Awaitable[ResultT]) -> ResultT:
         """Await a request to the store, and record for `health` whether the store was reachable."""
         try:
             result = await request

@@ -21,7 +21,7 @@ from concurrent.futures import CancelledError
 from datetime import timedelta
 from functools import partial
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Unpack, cast, overload
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
@@ -73,9 +73,6 @@ if TYPE_CHECKING:
 
 __all__ = ["SyncApp"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
-R = TypeVar("R")
 _CLOSE_GRACE_SECONDS: Final = 5.0  # how long `close` waits beyond the app's drain_timeout
 _POLL_SECONDS: Final = 0.002  # between two checks of a thread that starts or ends; gevent cannot join it
 _SQLITE_LOCK_HINT: Final = (
@@ -137,9 +134,9 @@ class SyncApp:
         **options: Unpack[PublishOptions],
     ) -> str: ...
     @overload
-    def publish(self, name: HandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    def publish[T](self, name: HandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
     @overload
-    def publish(self, name: BatchHandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    def publish[T](self, name: BatchHandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
     @overload
     def publish(self, name: AnyHandler, **options: Unpack[SendOptions]) -> str: ...
     def publish(
@@ -159,7 +156,7 @@ class SyncApp:
         return self.call(publish, name, payload, broker=broker, allow_unroutable=allow_unroutable, **options)
 
     @overload
-    def publish_many(
+    def publish_many[T](
         self,
         name: str | RawHandler,
         payloads: Iterable[T],
@@ -170,7 +167,7 @@ class SyncApp:
         **options: Unpack[PublishOptions],
     ) -> list[str]: ...
     @overload
-    def publish_many(
+    def publish_many[T](
         self,
         name: HandlerOf[T],
         payloads: Iterable[Payload[T]],
@@ -179,7 +176,7 @@ class SyncApp:
         **options: Unpack[SendOptions],
     ) -> list[str]: ...
     @overload
-    def publish_many(
+    def publish_many[T](
         self,
         name: BatchHandlerOf[T],
         payloads: Iterable[Payload[T]],
@@ -226,11 +223,11 @@ class SyncApp:
         **options: Unpack[PublishOptions],
     ) -> Placed: ...
     @overload
-    def publish_unique(
+    def publish_unique[T](
         self, name: HandlerOf[T], payload: Payload[T], unique_key: str | int | UUID, **options: Unpack[UniqueOptions]
     ) -> Placed: ...
     @overload
-    def publish_unique(
+    def publish_unique[T](
         self,
         name: BatchHandlerOf[T],
         payload: Payload[T],
@@ -301,7 +298,7 @@ class SyncApp:
         )
 
     @overload
-    def request(
+    def request[R](
         self,
         name: str | RawHandler,
         payload: object,
@@ -312,7 +309,7 @@ class SyncApp:
         **options: Unpack[PublishOptions],
     ) -> R: ...
     @overload
-    def request(
+    def request[R](
         self,
         name: str | RawHandler,
         payload: object,
@@ -323,17 +320,19 @@ class SyncApp:
         **options: Unpack[PublishOptions],
     ) -> R: ...
     @overload
-    def request(
+    def request[T, R](
         self, name: HandlerOf[T], payload: Payload[T], reply: TypeForm[R], **options: Unpack[RequestOptions]
     ) -> R: ...
     @overload
-    def request(self, name: AsyncReplier[T, R], payload: Payload[T], **options: Unpack[RequestOptions]) -> R: ...
+    def request[T, R](self, name: AsyncReplier[T, R], payload: Payload[T], **options: Unpack[RequestOptions]) -> R: ...
     @overload
-    def request(self, name: BlockingReplier[T, R], payload: Payload[T], **options: Unpack[RequestOptions]) -> R: ...
+    def request[T, R](
+        self, name: BlockingReplier[T, R], payload: Payload[T], **options: Unpack[RequestOptions]
+    ) -> R: ...
     @overload
-    def request(self, name: Callable[..., Awaitable[Reply[R]]], **options: Unpack[RequestOptions]) -> R: ...
+    def request[R](self, name: Callable[..., Awaitable[Reply[R]]], **options: Unpack[RequestOptions]) -> R: ...
     @overload
-    def request(self, name: Callable[..., Reply[R]], **options: Unpack[RequestOptions]) -> R: ...
+    def request[R](self, name: Callable[..., Reply[R]], **options: Unpack[RequestOptions]) -> R: ...
     def request(
         self,
         name: str | AnyHandler,
@@ -364,7 +363,7 @@ class SyncApp:
         """Create all groups of the app. It does not start the app. See `App.create_groups`."""
         return self._call_without_start(self.app.create_groups)
 
-    def _call_without_start(
+    def _call_without_start[**P, T](
         self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Like `call`, but if the app is not running, run the method in a temporary event loop and start nothing."""
@@ -391,14 +390,14 @@ class SyncApp:
         """Start a paused subscriber again. See `App.resume`."""
         self.call(self.app.resume, subscriber)
 
-    def call(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call[**P, T](self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call an async method of the app or of one of its components, wait for it, and return its result."""
         if asyncio._get_running_loop() is not None:
             raise RuntimeError(self._advice_for_async_code(method))
         with expose_caller_stack():  # Warnings can then name the caller's line.
             return self._call(method, *args, **kwargs)
 
-    def _call(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def _call[**P, T](self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a method where it belongs, and wait for its result. The first of these cases that applies decides:
 
         - Under tests, a copy of the app may take the call.

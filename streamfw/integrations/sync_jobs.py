@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Protocol, Unpack, overload
 from uuid import UUID
 
 from streamfw.app import App
@@ -27,16 +27,12 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
 class BlockingApp(Protocol):
     """The parts of a `SyncApp` that `SyncJobs` uses."""
 
     app: App
 
-    def call(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    def call[**P, T](self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
 
 async def _running_loop() -> asyncio.AbstractEventLoop:
@@ -50,7 +46,7 @@ class SyncJobs:
         self._jobs = jobs
         self._app = app
 
-    def _call(self, method: Callable[..., Coroutine[Any, Any, T]], id: str | int | UUID, using: object) -> T:
+    def _call[T](self, method: Callable[..., Coroutine[Any, Any, T]], id: str | int | UUID, using: object) -> T:
         """Call a method of `Jobs`.
 
         If this thread's `atomic()` has locked the store's SQLite file, the call uses that transaction's connection. The
@@ -67,9 +63,9 @@ class SyncJobs:
         return self._call(self._jobs.get, id, using)
 
     @overload
-    def result(self, id: str | int | UUID, kind: type[T], *, timeout: float | None = 30.0) -> T: ...
+    def result[T](self, id: str | int | UUID, kind: type[T], *, timeout: float | None = 30.0) -> T: ...
     @overload
-    def result(self, id: str | int | UUID, kind: TypeForm[T], *, timeout: float | None = 30.0) -> T: ...
+    def result[T](self, id: str | int | UUID, kind: TypeForm[T], *, timeout: float | None = 30.0) -> T: ...
     def result(self, id: str | int | UUID, kind: object, *, timeout: float | None = 30.0) -> object:
         """See `Jobs.result`."""
         result: Callable[..., Coroutine[Any, Any, object]] = self._jobs.result
@@ -105,7 +101,7 @@ class SyncJobs:
         return self._call(self._jobs.cancel, id, using)
 
     @overload
-    def publish_all(
+    def publish_all[T](
         self,
         name: str | RawHandler,
         payloads: Iterable[T],
@@ -118,7 +114,7 @@ class SyncJobs:
         **options: Unpack[PublishOptions],
     ) -> str: ...
     @overload
-    def publish_all(
+    def publish_all[T](
         self,
         name: HandlerOf[T],
         payloads: Iterable[Payload[T]],
@@ -130,7 +126,7 @@ class SyncJobs:
         **options: Unpack[PublishOptions],
     ) -> str: ...
     @overload
-    def publish_all(
+    def publish_all[T](
         self,
         name: BatchHandlerOf[T],
         payloads: Iterable[Payload[T]],

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Unpack, cast, overload
 from uuid import UUID
 from weakref import WeakValueDictionary
 
@@ -38,10 +38,6 @@ from .sender import JobSender
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
-
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class Jobs(Component):
@@ -146,7 +142,7 @@ class Jobs(Component):
             "Code that blocks uses SyncApp(app, subscribe=False).jobs, whose awatch() serves an async view of Django"
         )
 
-    async def _with_keeper(
+    async def _with_keeper[T](
         self,
         work: Callable[[JobMonitor], Coroutine[object, object, T]],
         using: object = None,
@@ -190,9 +186,9 @@ class Jobs(Component):
             return await self._with_keeper(lambda keeper: keeper.ledger_of(using).details(id_text(id)), using)
 
     @overload
-    async def result(self, id: str | int | UUID, kind: type[R], *, timeout: float | None = 30.0) -> R: ...
+    async def result[R](self, id: str | int | UUID, kind: type[R], *, timeout: float | None = 30.0) -> R: ...
     @overload
-    async def result(self, id: str | int | UUID, kind: TypeForm[R], *, timeout: float | None = 30.0) -> R: ...
+    async def result[R](self, id: str | int | UUID, kind: TypeForm[R], *, timeout: float | None = 30.0) -> R: ...
     async def result(self, id: str | int | UUID, kind: object, *, timeout: float | None = 30.0) -> object:
         """Wait until a job has ended, and return what its handler returned, decoded as `kind`. For a set, return the
         result of its final message. With `object` as `kind`, any JSON is returned as dicts, lists and so on.
@@ -258,7 +254,7 @@ class Jobs(Component):
         return await self._with_keeper(cancel, using)
 
     @overload
-    async def publish_all(
+    async def publish_all[T](
         self,
         name: str | RawHandler,
         payloads: Iterable[T],
@@ -271,7 +267,7 @@ class Jobs(Component):
         **options: Unpack[PublishOptions],
     ) -> str: ...
     @overload
-    async def publish_all(
+    async def publish_all[T](
         self,
         name: HandlerOf[T],
         payloads: Iterable[Payload[T]],
@@ -283,7 +279,7 @@ class Jobs(Component):
         **options: Unpack[PublishOptions],
     ) -> str: ...
     @overload
-    async def publish_all(
+    async def publish_all[T](
         self,
         name: BatchHandlerOf[T],
         payloads: Iterable[Payload[T]],

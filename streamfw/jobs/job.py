@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
 from streamfw.contracts.store.jobs import JobState
 from streamfw.errors import StreamError
-
-T = TypeVar("T")
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,7 +35,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     then: str | None = None
 
 
-class Finished(msgspec.Struct, Generic[T]):
+class Finished[T](msgspec.Struct):
     """The body of the message that follows a set.
 
     - `value`: what was given to `Jobs.publish_all`.

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from typing import TYPE_CHECKING, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Final, overload
 
 import msgspec
 from msgspec.structs import replace
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
 
-R = TypeVar("R")
 REPORT_LEASE: Final = 10.0  # seconds after which a running handler that was not reported again counts as stopped
 # The error of a job whose report has expired.
 _PROCESS_STOPPED: Final = "its process has stopped, or cannot reach the store"
@@ -182,9 +181,9 @@ class Ledger:
         return record
 
     @overload
-    async def result(self, id: str, kind: type[R], *, timeout: float | None = 30.0) -> R: ...
+    async def result[R](self, id: str, kind: type[R], *, timeout: float | None = 30.0) -> R: ...
     @overload
-    async def result(self, id: str, kind: TypeForm[R], *, timeout: float | None = 30.0) -> R: ...
+    async def result[R](self, id: str, kind: TypeForm[R], *, timeout: float | None = 30.0) -> R: ...
     async def result(self, id: str, kind: object, *, timeout: float | None = 30.0) -> object:
         """Wait for a job, and return what its handler returned."""
         _check_timeout("result", timeout)
@@ -237,7 +236,7 @@ class Ledger:
             await wait.pause(interval)
             return await self._read_until_found(id, wait, changed_job, timeout, elapsed + interval, interval)
 
-    async def _read_until_found(
+    async def _read_until_found[R](
         self,
         id: str,
         wait: JobWait,

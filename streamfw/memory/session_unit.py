@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from streamfw.brokerkit.store.callers import Drivers, caller_connections
 from streamfw.contracts.store.transactions import UnitOfWork
@@ -17,7 +16,6 @@ from streamfw.errors import PublishError, Unsupported
 from streamfw.message import Outgoing
 from streamfw.outcome import Outcome
 
-T = TypeVar("T")
 # Accepts a session with any database driver, because no SQL is sent.
 _ANY_DRIVER = Drivers(None, lambda driver: True, "", "")
 
@@ -36,7 +34,7 @@ class SessionUnit(UnitOfWork, UniqueMessages):
         self._unit_messages = unit._unique_messages()
         self._caller = caller_connections(using, _ANY_DRIVER)[0]
 
-    def _run_in_session(self, work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+    def _run_in_session[T](self, work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         """Run `work` where the session would run a statement. The driver's connection itself is not needed."""
         return self._caller.run_on_driver(lambda driver: work())
 

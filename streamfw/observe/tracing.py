@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -25,7 +25,6 @@ from .metrics import Histogram
 __all__ = ["BrokerFacts", "Observation", "SubscriberFacts", "Tracer", "timed", "traced", "traced_publish"]
 
 logger = logging.getLogger("streamfw")
-S = TypeVar("S")
 
 
 class BrokerFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,7 +45,7 @@ class SubscriberFacts(msgspec.Struct, frozen=True, kw_only=True):
     system: str
 
 
-class Tracer(Protocol[S]):
+class Tracer[S](Protocol):
     """Observes the beginning and the end of each handler and each publish. `S` is the type of its spans. A span is any
     value that the tracer returns at the beginning, and gets back at the end.
 

@@ -16,7 +16,7 @@ from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from functools import partial
 from itertools import compress
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -26,8 +26,6 @@ from streamfw.outcome import Ack, Alone
 
 from .reading import MAY_SUCCEED, Answer, is_plain_batch_result, read
 from .verdicts import Options, decide
-
-T = TypeVar("T")
 
 
 class BatchCall(msgspec.Struct, frozen=True):
@@ -145,7 +143,7 @@ async def repeat_undone_alone(batch: MessageBatch, call_next: Callable[[MessageB
     return result
 
 
-def with_batch_recorded(
+def with_batch_recorded[T](
     call: Callable[[MessageBatch], Awaitable[T]], has_middleware: bool
 ) -> Callable[[MessageBatch], Awaitable[T]]:
     """Wrap the innermost call of a batch handler, so that `reason_to_undo` knows what middleware has passed on."""
@@ -161,7 +159,7 @@ def with_batch_recorded(
     return record_and_call
 
 
-def with_unused_result(call: Callable[[Message], Awaitable[T]]) -> Callable[[Message], Awaitable[T]]:
+def with_unused_result[T](call: Callable[[Message], Awaitable[T]]) -> Callable[[Message], Awaitable[T]]:
     """Wrap the call of a handler whose result goes neither to the user's middleware nor to a codec, except in a reply.
 
     A generator that it returns can then never start, so its providers must roll back.
@@ -201,7 +199,9 @@ def reraise_unless_success(raised: Exception) -> Exception:
     return raised
 
 
-async def call_in_providers(scope: AbstractAsyncContextManager[T], handler: Callable[[T], Awaitable[object]]) -> object:
+async def call_in_providers[T](
+    scope: AbstractAsyncContextManager[T], handler: Callable[[T], Awaitable[object]]
+) -> object:
     """Call `handler` inside `scope`, the context manager of its providers.
 
     If the handler's writes must be undone, the providers get an exception, even if the handler has returned its

@@ -15,7 +15,7 @@ import copy
 from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable, Mapping
 from contextvars import Context, ContextVar
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,7 +28,6 @@ from streamfw.outbox.outbox import Outbox
 
 from ._databases import ConfiguredBroker, configured_brokers
 
-T = TypeVar("T")
 # Set in the task of a copy, from its build on: its run, and the copy.
 _CALLING_COPY: Final[ContextVar[tuple[_CopyRun, App] | None]] = ContextVar("streamfw_calling_copy", default=None)
 # The copies of namesakes that start or stop just now, and their loops, by the `id` of their app.

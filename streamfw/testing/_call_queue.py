@@ -22,15 +22,12 @@ from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import copy_context
 from functools import partial
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 
 from streamfw.contracts.store.sql import until_ended
 from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
 
 from ._thread_adapters import as_worker_thread
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class _QueuedCall:
@@ -57,7 +54,7 @@ class _Wait(NamedTuple):
     suspended_count: int
 
 
-async def await_call(call: Future[T]) -> T:
+async def await_call[T](call: Future[T]) -> T:
     """Return the result of a queued call. A cancellation is raised when the call has ended, as in `in_thread`."""
     return await until_ended(asyncio.wrap_future(call))
 
@@ -89,7 +86,7 @@ class ThreadOfTest:
     def in_call(self) -> bool:
         return self._call_depth > 0
 
-    def serve(self, until: Future[T], allows_handlers: bool) -> None:
+    def serve[T](self, until: Future[T], allows_handlers: bool) -> None:
         """Make calls until this future is done. With `allows_handlers`, also those that start a handler."""
         until.add_done_callback(lambda _: self._notify())
         with self._waiting(until, allows_handlers):
@@ -170,15 +167,15 @@ class ThreadOfTest:
 
     # -- in the loop
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue a call that starts no handler."""
         return self._queue(partial(fn, *args, **kwargs), starts_handler=False)
 
-    def submit_handler(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def submit_handler[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Queue a call that starts a handler. Cancelling the future withdraws the call, unless it has started."""
         return asyncio.wrap_future(self._queue(function, starts_handler=True))
 
-    def _queue(self, function: Callable[[], T], starts_handler: bool) -> Future[T]:
+    def _queue[T](self, function: Callable[[], T], starts_handler: bool) -> Future[T]:
         call = _QueuedCall(function, starts_handler)
         with self._changed:
             self._calls.append(call)

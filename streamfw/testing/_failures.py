@@ -9,9 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Generator
 from contextlib import contextmanager
-from typing import TypeVar, cast
-
-E = TypeVar("E", bound=BaseException)
+from typing import cast
 
 
 def _strip_worker_frames(error: BaseException) -> BaseException:
@@ -87,7 +85,7 @@ class HandlerFailures:
             raise BaseExceptionGroup(f"{len(pending)} handlers raised", pending)
 
     @contextmanager
-    def expect(self, classes: type[E] | tuple[type[E], ...], match: str | None) -> Generator[list[E]]:
+    def expect[E: BaseException](self, classes: type[E] | tuple[type[E], ...], match: str | None) -> Generator[list[E]]:
         """Accept errors of these types within the block. Raises `AssertionError` at its end if there was none."""
         expectation = _Expectation(classes, match)
         self._expectations.append(expectation)

@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Generator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from streamfw.broker import Delivery, Source
 from streamfw.util.sync_bridge import await_in_loop
 
-T = TypeVar("T")
 GATES: Final[dict[asyncio.AbstractEventLoop, FetchGate]] = {}
 """The gate of each running `SyncTestApp`, by its event loop."""
 OTHER_THREAD_NOTE: Final = (
@@ -23,7 +22,7 @@ OTHER_THREAD_NOTE: Final = (
 )
 
 
-async def await_with_handlers(loop: asyncio.AbstractEventLoop, wait: Coroutine[object, object, T]) -> T:
+async def await_with_handlers[T](loop: asyncio.AbstractEventLoop, wait: Coroutine[object, object, T]) -> T:
     """Await a reply or a job in `loop`. If that is a `SyncTestApp`'s, its `async def` handlers run meanwhile."""
     gate = GATES.get(loop)
     if gate is None or loop is asyncio.get_running_loop():

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from concurrent.futures import Executor, Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, asynccontextmanager
 from functools import partial
-from typing import Any, ParamSpec, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -33,8 +33,6 @@ from ._thread_adapters import transactions_as_in_a_worker
 from .app import TestApp
 
 logger = logging.getLogger("streamfw")
-P = ParamSpec("P")
-T = TypeVar("T")
 AnyTransactionFactory: TypeAlias = Callable[[], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 
 
@@ -55,7 +53,7 @@ class HostedTestApp(TestApp, Executor):
         self._thread = thread
         self._gate = FetchGate()
 
-    async def with_handlers(self, work: Awaitable[T]) -> T:
+    async def with_handlers[T](self, work: Awaitable[T]) -> T:
         """Await `work`, and let subscribers have messages meanwhile."""
         with self._gate.open():
             return await work
@@ -153,7 +151,7 @@ class HostedTestApp(TestApp, Executor):
 
     # -- calls in the test's thread
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue a call for the test's thread. See `Executor.submit`."""
 
         def call() -> T:
@@ -162,7 +160,7 @@ class HostedTestApp(TestApp, Executor):
 
         return self._thread.submit(call)
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         """Make a blocking call in the test's thread. See `SyncTestThread.run`."""
         return await await_call(self.submit(function))
 

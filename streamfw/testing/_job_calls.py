@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TypeVar
 
 from streamfw.app import App
 from streamfw.app.sandbox import SandboxState
@@ -20,10 +19,8 @@ from streamfw.util.sync_bridge import await_in_loop
 from ._app_copies import CopyHost, busy_copy_of, calling_copy_of
 from ._fetch_gate import GATES, await_with_handlers
 
-T = TypeVar("T")
 
-
-def redirect_job_call(
+def redirect_job_call[T](
     host_of: Callable[[App], CopyHost | None],
     jobs: Jobs,
     work: Callable[[JobMonitor], Coroutine[object, object, T]],

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, overload
 
 from streamfw.app import App
 from streamfw.app.handler_lookup import find_queue
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
 
-T = TypeVar("T")
 Who: TypeAlias = "Callable[..., object] | Switch | str"
 """A handler or switch, its name, or the name that it subscribes to."""
 ANYTHING: Final = object()
@@ -71,9 +70,9 @@ class Observations(ABC):
     @overload
     def received(self, who: Who) -> list[Received[Any]]: ...
     @overload
-    def received(self, who: Who, kind: type[T]) -> list[Received[T]]: ...
+    def received[T](self, who: Who, kind: type[T]) -> list[Received[T]]: ...
     @overload
-    def received(self, who: Who, kind: TypeForm[T]) -> list[Received[T]]: ...
+    def received[T](self, who: Who, kind: TypeForm[T]) -> list[Received[T]]: ...
     def received(self, who: Who, kind: Any = None) -> list[Received[Any]]:
         """Return what subscribers received, in order. Each attempt is one entry, and so is each message of a batch.
 
@@ -98,9 +97,9 @@ class Observations(ABC):
     @overload
     def dead_letters(self, who: Who) -> list[Received[Any]]: ...
     @overload
-    def dead_letters(self, who: Who, kind: type[T]) -> list[Received[T]]: ...
+    def dead_letters[T](self, who: Who, kind: type[T]) -> list[Received[T]]: ...
     @overload
-    def dead_letters(self, who: Who, kind: TypeForm[T]) -> list[Received[T]]: ...
+    def dead_letters[T](self, who: Who, kind: TypeForm[T]) -> list[Received[T]]: ...
     def dead_letters(self, who: Who, kind: Any = None) -> list[Received[Any]]:
         """Return those of `received` that became dead letters. The reason is ``outcome.reason``."""
         received = self.received(who) if kind is None else self.received(who, kind)
@@ -109,9 +108,9 @@ class Observations(ABC):
     @overload
     def published(self, name: str | AnyHandler) -> list[Published[Any]]: ...
     @overload
-    def published(self, name: str | AnyHandler, kind: type[T]) -> list[Published[T]]: ...
+    def published[T](self, name: str | AnyHandler, kind: type[T]) -> list[Published[T]]: ...
     @overload
-    def published(self, name: str | AnyHandler, kind: TypeForm[T]) -> list[Published[T]]: ...
+    def published[T](self, name: str | AnyHandler, kind: TypeForm[T]) -> list[Published[T]]: ...
     def published(self, name: str | AnyHandler, kind: Any = None) -> list[Published[Any]]:
         """Return what handlers, the app and the test have published to `name`, in order, without dead letters.
 

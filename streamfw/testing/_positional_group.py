@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 
 class GroupMember(Protocol):
@@ -21,10 +21,7 @@ class GroupMember(Protocol):
         `drain` seconds to finish, and the member commits its positions."""
 
 
-MemberT = TypeVar("MemberT", bound=GroupMember)
-
-
-class Group(Generic[MemberT]):
+class Group[MemberT: GroupMember]:
     """A consumer group of one topic, with the owner and committed position of each partition."""
 
     def __init__(self, partitions: int, drain: float) -> None:

@@ -49,7 +49,7 @@ PublishFunction = Callable[..., Awaitable[Sequence[PublishError | None]]]
 
 
 @dataclass(frozen=True, slots=True)
-class Received(Generic[T_co]):
+class Received(Generic[T_co]):  # noqa: UP046 - a dataclass would be inferred as invariant
     """One delivery to one subscriber. A retried message has several.
 
     - `value`: the decoded body, or its bytes if it could not be decoded.
@@ -78,7 +78,7 @@ class Received(Generic[T_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class Published(Generic[T_co]):
+class Published(Generic[T_co]):  # noqa: UP046 - a dataclass would be inferred as invariant
     """One message that a broker has accepted. `value` is its decoded body, and `message` has its headers, key and
     delay. `broker` is the app's name for the broker."""
 

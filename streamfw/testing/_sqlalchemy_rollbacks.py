@@ -7,14 +7,13 @@ messages back. This module is imported only if the program has imported SQLAlche
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from streamfw.brokerkit.store.uncommitted import warn_if_connection_uncommitted, warn_if_session_uncommitted
 
-Caller = TypeVar("Caller", Session, Connection)
 _ATTRIBUTE: Final = "_streamfw_undo_log"  # where a session or connection keeps its `_UndoLog`
 
 
@@ -41,7 +40,7 @@ def on_rollback(using: Any, undo: Callable[[], None]) -> None:
     log.add(undo)
 
 
-def _log_of(caller: Caller, follow: Callable[[Caller, _UndoLog], None]) -> _UndoLog:
+def _log_of[Caller: (Session, Connection)](caller: Caller, follow: Callable[[Caller, _UndoLog], None]) -> _UndoLog:
     """Return the log of a session or connection. `follow` lets a new one learn of the caller's transactions."""
     if _ATTRIBUTE not in vars(caller):
         vars(caller)[_ATTRIBUTE] = _UndoLog()

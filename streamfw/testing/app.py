@@ -23,7 +23,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from contextvars import copy_context
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Self, Unpack, overload
 
 from streamfw.app import App
 from streamfw.engine.assembly.built_app import BuiltSubscriber
@@ -63,8 +63,6 @@ from ._records import DeliveryRecord, PublishRecorder, SentMessage, SubscriberRe
 from ._sandbox import host_other_apps
 from ._work import ExpectedMessages, NotSettled, WorkTracker
 
-T = TypeVar("T")
-ErrorT = TypeVar("ErrorT", bound=BaseException)
 DRAIN_SECONDS = 1.0  # how long handlers may take to finish after the test
 TABLE_POLL_SECONDS = 0.02  # the interval between two queries of a real table
 
@@ -359,9 +357,9 @@ class TestApp(Observations):
         **options: Unpack[PublishOptions],
     ) -> str: ...
     @overload
-    async def publish(self, name: HandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    async def publish[T](self, name: HandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
     @overload
-    async def publish(self, name: BatchHandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    async def publish[T](self, name: BatchHandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
     @overload
     async def publish(self, name: AnyHandler, **options: Unpack[SendOptions]) -> str: ...
     async def publish(
@@ -541,7 +539,7 @@ class TestApp(Observations):
         self._require_running()
         return self._work
 
-    def expect(
+    def expect[ErrorT: BaseException](
         self, kinds: type[ErrorT] | tuple[type[ErrorT], ...], *, match: str | None = None
     ) -> AbstractContextManager[list[ErrorT]]:
         """Expect errors of these types from handlers within the block, so that they are not raised. The block gets a

@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
 from contextvars import copy_context
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Self, Unpack, cast, overload
 
 from streamfw.app import App
 from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
@@ -49,8 +49,6 @@ from ._observations import Observations
 from ._records import SentMessage
 from ._thread_adapters import check_libraries, route_thread_sensitive_calls
 
-E = TypeVar("E", bound=BaseException)
-T = TypeVar("T")
 # The code objects of the calls that wait for a handler. Handlers run while the test blocks in one of them.
 _CALLS_THAT_NEED_HANDLERS: Final = frozenset(
     method.__code__ for method in (App.request, Publisher.request, Jobs.result, Jobs._next_change)
@@ -157,9 +155,9 @@ class SyncTestApp(Observations):
         **options: Unpack[PublishOptions],
     ) -> str: ...
     @overload
-    def publish(self, name: HandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    def publish[T](self, name: HandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
     @overload
-    def publish(self, name: BatchHandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
+    def publish[T](self, name: BatchHandlerOf[T], payload: Payload[T], **options: Unpack[SendOptions]) -> str: ...
     @overload
     def publish(self, name: AnyHandler, **options: Unpack[SendOptions]) -> str: ...
     def publish(
@@ -199,7 +197,7 @@ class SyncTestApp(Observations):
         __tracebackhide__ = True
         self._run_in_loop(self._loop_for_handlers("advance"), self._hosted.advance(seconds, timeout), run_handlers=True)
 
-    def expect(
+    def expect[E: BaseException](
         self, kinds: type[E] | tuple[type[E], ...], *, match: str | None = None
     ) -> AbstractContextManager[list[E]]:
         """Expect errors of these types from handlers within the block. See `TestApp.expect`."""
@@ -232,7 +230,7 @@ class SyncTestApp(Observations):
             raise Unsupported(f"{method}() in a handler would wait for that handler: call it in the test")
         return loop
 
-    def _run_for_blocking_call(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+    def _run_for_blocking_call[T](self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` for a blocking call into the app.
 
         For this test's loop, it replaces `run_in_loop` of `streamfw.util.sync_bridge`. If `work` waits for a reply or a
@@ -247,7 +245,7 @@ class SyncTestApp(Observations):
                 error.add_note(OTHER_THREAD_NOTE)
             raise
 
-    def _run_in_loop(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], run_handlers: bool) -> T:
+    def _run_in_loop[T](self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], run_handlers: bool) -> T:
         """Run `work` in `loop`, and block until its result is there.
 
         If this is the test's thread, it makes the app's blocking calls meanwhile. Handlers run only if `run_handlers`

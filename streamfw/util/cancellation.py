@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from .anyio_shield import AnyioShield
 
 __all__ = ["ended", "to_its_end", "wait_despite_cancellation"]
 
-_T = TypeVar("_T")
 
 RECANCEL_SECONDS: Final = 2.0  # The time until a task is cancelled again. The tasks of streamfw need less to clean up.
 
@@ -35,7 +34,7 @@ async def ended(tasks: Iterable[asyncio.Task[Any]], *, timeout: float | None = N
         to_cancel = list(pending)
 
 
-async def to_its_end(step: Coroutine[Any, Any, _T]) -> _T:
+async def to_its_end[T](step: Coroutine[Any, Any, T]) -> T:
     """Await `step` until it ends, even if the calling task is cancelled meanwhile. Then raise that cancellation.
 
     Use it for work that is limited in time and would leave something behind if interrupted.
@@ -47,8 +46,8 @@ async def to_its_end(step: Coroutine[Any, Any, _T]) -> _T:
     return task.result()
 
 
-async def wait_despite_cancellation(
-    future: asyncio.Future[_T], on_cancel: Callable[[], object] = lambda: None
+async def wait_despite_cancellation[T](
+    future: asyncio.Future[T], on_cancel: Callable[[], object] = lambda: None
 ) -> asyncio.CancelledError | None:
     """Wait until `future` is done, however often the calling task is cancelled. Return the first cancellation, or None.
 

@@ -9,15 +9,13 @@ from __future__ import annotations
 import os
 from datetime import timedelta
 from enum import Enum
-from typing import TypeVar, cast
+from typing import cast
 from uuid import UUID
 
 import msgspec
 
-T = TypeVar("T")
 
-
-def enum_value(value: T) -> T:
+def enum_value[T](value: T) -> T:
     """Return the value of an enum's member, unless the member is text itself."""
     if isinstance(value, Enum) and not isinstance(value, str):
         return cast(T, value.value)
@@ -35,7 +33,7 @@ def unwrap_enum_fields(options: object, *fields: str) -> None:
         set_field(cast(msgspec.Struct, options), field, enum_value(getattr(options, field)))
 
 
-def exact_text(value: T) -> T:
+def exact_text[T](value: T) -> T:
     """Return an enum's member, or a subclass of `str`, as a plain `str`."""
     value = enum_value(value)
     # Not `isinstance`, which also accepts a proxy of a `str`, such as Django's `SimpleLazyObject`.
@@ -52,7 +50,7 @@ def is_misformatted(value: object) -> bool:
     return issubclass(type(value), str) and f"{value}" != exact_text(value)
 
 
-def name_text(value: T) -> T:
+def name_text[T](value: T) -> T:
     """Like `exact_text`, for a name.
 
     An enum's member that is a `str` stays as it is. Names and digests that brokers have stored were made from its `str`
@@ -63,14 +61,14 @@ def name_text(value: T) -> T:
     return exact_text(value)
 
 
-def path_text(value: T) -> T:
+def path_text[T](value: T) -> T:
     """Return a `Path` as text."""
     if isinstance(value, os.PathLike):
         return cast(T, os.fspath(value))
     return value
 
 
-def secret_text(value: T) -> T:
+def secret_text[T](value: T) -> T:
     """Return the content of pydantic's `SecretStr`. Use it only for URLs and passwords, which no message shows."""
     # Ask the class, because a mock of a password's function has every attribute.
     if callable(reveal := getattr(type(value), "get_secret_value", None)):
@@ -78,7 +76,7 @@ def secret_text(value: T) -> T:
     return enum_value(value)
 
 
-def url_text(value: T) -> T:
+def url_text[T](value: T) -> T:
     """Return a URL as a plain `str`, also a secret one, and one of pydantic such as a `PostgresDsn`."""
     value = secret_text(value)
     if hasattr(type(value), "unicode_string"):  # a URL type of pydantic
@@ -86,7 +84,7 @@ def url_text(value: T) -> T:
     return exact_text(value)
 
 
-def id_text(value: T | int | UUID) -> T | str:
+def id_text[T](value: T | int | UUID) -> T | str:
     """Return a whole number, a UUID or the member of an enum as text. True and False are no ids."""
     if type(value) is str:  # the usual case, without further calls
         return value
@@ -98,11 +96,11 @@ def id_text(value: T | int | UUID) -> T | str:
     return str(value) if isinstance(value, UUID) else value
 
 
-def app_name_text(value: T) -> T | str:
+def app_name_text[T](value: T) -> T | str:
     """Like `name_text`, and also for a `Path`, a whole number or a UUID."""
     return name_text(id_text(path_text(value)))
 
 
-def seconds_of(value: T | timedelta) -> T | float:
+def seconds_of[T](value: T | timedelta) -> T | float:
     """Return a `timedelta` in seconds."""
     return value.total_seconds() if isinstance(value, timedelta) else value

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import copy
-from typing import Any, SupportsIndex, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, SupportsIndex, cast
 
 
-def default_copy(original: T) -> T:
+def default_copy[T](original: T) -> T:
     """Return a shallow copy, as if the class had no `__copy__`. The slots and `__getstate__` of subclasses apply."""
     return cast(T, copy.copy(_StandIn(original)))
 

@@ -6,12 +6,9 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def in_daemon_thread(function: Callable[[], T]) -> Future[T]:
+def in_daemon_thread[T](function: Callable[[], T]) -> Future[T]:
     """Start `function` in a daemon thread, and return a future of its result.
 
     The event loop's default executor is not used. A call that hangs there would delay DNS look-ups, which share its

@@ -9,9 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Coroutine
 from importlib import import_module
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def is_lazy_text(value: object) -> bool:
@@ -43,13 +41,13 @@ def chosen_language() -> str | None:
     return language or ""
 
 
-async def in_language(language: str, work: Coroutine[Any, Any, T]) -> T:
+async def in_language[T](language: str, work: Coroutine[Any, Any, T]) -> T:
     """Await `work` with a result of `chosen_language` as the active language."""
     with import_module("django.utils.translation").override(language or None):
         return await work
 
 
-def with_active_language(work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+def with_active_language[T](work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
     """Return `work` wrapped so that it runs with this thread's active language, also in another thread.
 
     Newer versions of asgiref hide the active language from other threads, even in a copy of the context.

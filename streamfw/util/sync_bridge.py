@@ -15,11 +15,10 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine
 from importlib import import_module
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from .lazy_text import with_active_language
 
-T = TypeVar("T")
 TEST_LOOPS: Final[dict[asyncio.AbstractEventLoop, Callable[..., Any]]] = {}
 """The event loops of blocking tests (`SyncTestApp`), each with a replacement for `run_in_loop`.
 
@@ -40,7 +39,7 @@ def start_thread(main: Callable[[], None]) -> None:
         threading.Thread(target=main, name="streamfw", daemon=True).start()
 
 
-def run_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+def run_in_loop[T](loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Run `work` in the loop of another thread, with a copy of this context. Return its result."""
     work = with_active_language(work)
     # Any other loop gets the latest test's function too, because its work may in turn wait for the test's app.
@@ -68,14 +67,14 @@ def run_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -
     return tasks[0].result()
 
 
-async def await_in_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+async def await_in_loop[T](loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Await `work` in `loop`, which may be that of another thread."""
     if asyncio.get_running_loop() is loop:
         return await work
     return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
 
 
-def run_in_this_thread(work: Coroutine[Any, Any, T], needs_loop: bool = True) -> T:
+def run_in_this_thread[T](work: Coroutine[Any, Any, T], needs_loop: bool = True) -> T:
     """Run `work` in the calling thread, because it uses the caller's connection.
 
     Under gevent, or if `needs_loop` is false, the coroutine is driven by hand, without an event loop. That works if it
@@ -94,7 +93,7 @@ def run_in_this_thread(work: Coroutine[Any, Any, T], needs_loop: bool = True) ->
         raise
 
 
-async def await_with_loop(work: Coroutine[Any, Any, T]) -> T:
+async def await_with_loop[T](work: Coroutine[Any, Any, T]) -> T:
     """Await a part of the work of `run_in_this_thread` that needs an event loop.
 
     If no loop runs, the part gets a temporary one. Under gevent, that loop runs in a real thread of gevent's pool.

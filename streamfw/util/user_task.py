@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from contextvars import Context
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class ExitInTask(Exception):
@@ -21,7 +18,7 @@ class ExitInTask(Exception):
         return f"a task has raised {self.system_exit!r}"
 
 
-async def await_in_task(work: Coroutine[object, None, T], context: Context | None = None) -> T:
+async def await_in_task[T](work: Coroutine[object, None, T], context: Context | None = None) -> T:
     """Run `work` in a new task, and return or raise what it does.
 
     A `SystemExit` that leaves a task ends the event loop. So it is caught in the task, and raised in the caller.

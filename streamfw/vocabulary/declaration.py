@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import types
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Never, Protocol, TypedDict, TypeVar, Unpack
+from typing import Any, Final, Never, Protocol, TypedDict, Unpack
 from weakref import WeakSet
 
 import msgspec
@@ -44,7 +44,6 @@ __all__ = [
     "subscriber",
 ]
 
-F = TypeVar("F", bound=Callable[..., Any])
 # A placeholder. `Declaration.listed_at` replaces it by the subscriber's name with ".dead".
 DEFAULT_DEAD_LETTER: Final = "<name>.dead"
 MARKED: Final[WeakSet[Callable[..., Any]]] = WeakSet()
@@ -237,7 +236,9 @@ class CaseOptions(TypedDict, total=False):
     jobs_per_process: int | None
 
 
-def subscriber(source: str | object, /, *more: Never, **options: Unpack[SubscriberOptions]) -> Callable[[F], F]:
+def subscriber[F: Callable[..., Any]](
+    source: str | object, /, *more: Never, **options: Unpack[SubscriberOptions]
+) -> Callable[[F], F]:
     """Mark a function as the handler of `source`: a queue's name, a `Template`, or a broker's own source object.
 
     The function itself is returned. Call it in a unit test, and give it to `App`. To use a method, mark it in its

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -13,8 +13,6 @@ from streamfw.util.functions import name_of
 
 from .handler_types import AnyHandler
 from .payloads import check_payloads
-
-T = TypeVar("T")
 
 
 class _NotGiven:
@@ -82,7 +80,7 @@ class HandlerQueue(msgspec.Struct, frozen=True, kw_only=True):
             )
         return payload
 
-    def checked_payloads(self, method: str, payloads: Iterable[T]) -> Iterable[T]:
+    def checked_payloads[T](self, method: str, payloads: Iterable[T]) -> Iterable[T]:
         """Return the payloads of `method`, such as ``publish_many``. Raises as `checked_payload` does."""
         if self.list_body is None and not self.refuses_lists:
             return payloads

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar, final
+from typing import Any, Protocol, TypeAlias, TypeVar, final
 from uuid import UUID
 
 from streamfw.message import IfWaiting, Message
@@ -17,18 +17,16 @@ from .publish_options import PublishOptions
 
 T = TypeVar("T")
 R = TypeVar("R")
-T_contra = TypeVar("T_contra", contravariant=True)
-R_co = TypeVar("R_co", covariant=True)
 
 
-class Handler(Protocol[T_contra, R_co]):
+class Handler[T, R](Protocol):
     """A function with the types of its first parameter and of its result. `Any` allows all further parameters."""
 
-    def __call__(self, body: T_contra, /, *args: Any, **kwargs: Any) -> R_co: ...
+    def __call__(self, body: T, /, *args: Any, **kwargs: Any) -> R: ...
 
 
 @final
-class _NoValue(Generic[R_co]):
+class _NoValue[R]:
     """A type without instances."""
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from copy import copy
-from typing import Any, Never, TypeAlias, TypeVar, Unpack
+from typing import Any, Never, TypeAlias, Unpack
 from weakref import WeakMethod
 
 import msgspec
@@ -38,7 +38,6 @@ from .schedule_decorators import ScheduleDecorators
 
 __all__ = ["Router", "joined_options", "prefixed"]
 
-F = TypeVar("F", bound=Callable[..., Any])
 # An app listens to its routers, to build again for a new handler, or to refuse one that comes too late. A router
 # listens to the routers that it includes.
 Listener: TypeAlias = Callable[[Callable[..., Any]], None]
@@ -68,7 +67,7 @@ class Router(ScheduleDecorators):
         self._included: list[Router] = []
         self._listeners: list[WeakMethod[Listener]] = []
 
-    def subscriber(
+    def subscriber[F: Callable[..., Any]](
         self, source: str | object, /, *more: Never, **options: Unpack[SubscriberOptions]
     ) -> Callable[[F], F]:
         """Mark a function as this router's handler of `source`. See `streamfw.subscriber` for the options."""

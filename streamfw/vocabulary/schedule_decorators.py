@@ -8,7 +8,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Never, TypeVar, Unpack
+from typing import Any, Never, Unpack
 
 from streamfw.util.conversions import enum_value
 
@@ -17,10 +17,8 @@ from .schedule import NO_ZONE, Cron, Every, Missed, Overlap, identity_of
 
 __all__ = ["ScheduleDecorators", "cron", "every"]
 
-HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
-
-def every(
+def every[HandlerT: Callable[..., Any]](
     *without_unit: Never,
     days: float = 0,
     hours: float = 0,
@@ -50,7 +48,7 @@ def every(
     return subscriber(_interval(without_unit, days, hours, minutes, seconds, missed, overlap, name), **options)
 
 
-def cron(
+def cron[HandlerT: Callable[..., Any]](
     expression: str,
     *,
     tz: str = NO_ZONE,
@@ -74,12 +72,12 @@ class ScheduleDecorators:
     """Gives `every` and `cron` to a class that collects subscribers."""
 
     @abstractmethod
-    def subscriber(
+    def subscriber[HandlerT: Callable[..., Any]](
         self, source: str | object, /, *more: Never, **options: Unpack[SubscriberOptions]
     ) -> Callable[[HandlerT], HandlerT]:
         """Add a function as the handler of `source`."""
 
-    def every(
+    def every[HandlerT: Callable[..., Any]](
         self,
         *without_unit: Never,
         days: float = 0,
@@ -94,7 +92,7 @@ class ScheduleDecorators:
         """Like `streamfw.every`, and add the function here."""
         return self.subscriber(_interval(without_unit, days, hours, minutes, seconds, missed, overlap, name), **options)
 
-    def cron(
+    def cron[HandlerT: Callable[..., Any]](
         self,
         expression: str,
         *,

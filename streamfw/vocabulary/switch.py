@@ -16,7 +16,7 @@ import sys
 from collections.abc import Callable, Mapping
 from enum import Enum
 from types import FrameType, FunctionType
-from typing import Any, Never, NoReturn, TypeVar, Unpack
+from typing import Any, Never, NoReturn, Unpack
 
 import msgspec
 
@@ -27,8 +27,6 @@ from streamfw.util.functions import is_async, name_of
 from .cases import IN_SWITCHES, OTHERWISE, By, Case, Cases, is_outcome
 from .declaration import CaseOptions, Declaration, SubscriberOptions, declare, record_marked_handler, source_name
 from .router import Router, joined_options, prefixed
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Switch(Router):
@@ -66,7 +64,7 @@ class Switch(Router):
         self._blocking_stand_in = _placeholder_handler(_blocking_template, self._name, caller)
         record_marked_handler(self._async_stand_in)
 
-    def case(
+    def case[F: Callable[..., Any]](
         self, value: str | int | Enum | None, /, *more: str | int | Enum | None, **options: Unpack[CaseOptions]
     ) -> Callable[[F], F]:
         """Mark a function as the handler of these types. None stands for the messages without a type.

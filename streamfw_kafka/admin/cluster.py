@@ -17,7 +17,7 @@ import asyncio
 import difflib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 import msgspec
 from aiokafka.errors import KafkaError, LeaderNotAvailableError
@@ -47,7 +47,6 @@ from streamfw_kafka.settings import Settings, is_legal_name
 from .access import AccessProbe
 from .topic_configs import ConfigValue, NewTopicConfigs
 
-T = TypeVar("T")
 Leaders: TypeAlias = "tuple[int, ...]"
 """The number of the node that leads each partition of a topic, starting with partition 0. -1: no leader."""
 
@@ -505,7 +504,7 @@ class Cluster:
             if text is not None
         }
 
-    async def with_backoff(self, action: str, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def with_backoff[T](self, action: str, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call `attempt`, and retry while leaders or coordinators are moving, for at most `request_timeout`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._settings.request_timeout

@@ -22,7 +22,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from aiokafka import TopicPartition
@@ -44,8 +44,6 @@ from .mirrors import MIRROR_SUFFIX, Mirror, mirrors_in_use, read_mirrors, read_m
 from .retry_depth import RecordTimes, RetryDepth, RetryPartition, times_of
 
 _DELETION_CHECK_SECONDS: Final = 0.5  # time of reading until the next check for deleted topics
-
-T = TypeVar("T")
 
 
 class _UnreadSpan(msgspec.Struct, frozen=True):
@@ -346,7 +344,7 @@ async def _retry_depths(
     return depths
 
 
-async def _read_spans(
+async def _read_spans[T](
     cluster: Cluster,
     unread: Iterable[_UnreadSpan],
     collect: Callable[

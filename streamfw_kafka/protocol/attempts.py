@@ -38,7 +38,7 @@ import zlib
 from base64 import b64encode
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -59,8 +59,6 @@ _TICKS_PER_SECOND: Final = 10
 _MAX_DELAY_SECONDS: Final = 1e12
 # The significant bits of a delay that are tried in turn: exact, and up to 1/64 or 1/8 longer.
 _DELAY_PRECISIONS: Final = (62, 7, 4)
-
-T = TypeVar("T")
 
 
 class AttemptState(IntEnum):
@@ -310,7 +308,7 @@ def _pack(rows: Sequence[object]) -> str:
     return b64encode(zlib.compress(msgspec.json.encode(rows))).decode()
 
 
-def _unpack(text: str, decoder: msgspec.json.Decoder[list[T]]) -> list[T]:
+def _unpack[T](text: str, decoder: msgspec.json.Decoder[list[T]]) -> list[T]:
     try:
         return decoder.decode(inflated(text, 1000 * _MAX_NOTES_LENGTH))[:_MAX_NOTES]
     except ValueError, msgspec.DecodeError:  # absent, or not written by us

@@ -13,7 +13,7 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from aiokafka.conn import CloseReason, collect_hosts
 from aiokafka.errors import KafkaConnectionError, StaleMetadata
@@ -31,7 +31,6 @@ from .requests import MetadataRequest
 ConnectionKey: TypeAlias = "tuple[int, str]"  # the node's number and the purpose
 Address: TypeAlias = "tuple[str, int]"
 Connect: TypeAlias = "Callable[[], Coroutine[object, None, Link]]"
-T = TypeVar("T")
 
 _HEAD_START_SECONDS: Final = 1.0  # the time that one node has to answer, before the next one is tried as well
 
@@ -272,7 +271,7 @@ class Nodes:
             await asyncio.wait(closing, timeout=1.0)
 
 
-def by_topic(items: Iterable[tuple[TopicPartition, T]]) -> list[tuple[str, list[T]]]:
+def by_topic[T](items: Iterable[tuple[TopicPartition, T]]) -> list[tuple[str, list[T]]]:
     """Group items by topic, as requests need them."""
     topics: defaultdict[str, list[T]] = defaultdict(list)
     for tp, item in items:

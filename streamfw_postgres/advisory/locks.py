@@ -18,12 +18,12 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Final, Generic, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import asyncpg
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.leases.rows import Row, RowId, Version
+from streamfw.brokerkit.leases.rows import LeasedDelivery, RowId, Version
 from streamfw.brokerkit.leases.table import BACK, FailureType, RowUpdate, TableStatements
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerError
@@ -211,7 +211,7 @@ class AdvisoryLocks:
         await self.connection.close()
 
 
-class AdvisoryLockedTable(Generic[Row]):
+class AdvisoryLockedTable[Row: LeasedDelivery]:
     """Adapts a table's statements (`TableStatements`) to claims by advisory locks.
 
     `inner` has the statements, on the session of the locks. This wrapper runs one write at a time, and leaves out the

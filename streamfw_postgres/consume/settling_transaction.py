@@ -7,16 +7,15 @@ the transaction replaces their leases. Its commit acknowledges them. After a rol
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Generic
 
-from streamfw.brokerkit.leases.rows import Row, RowId
+from streamfw.brokerkit.leases.rows import LeasedDelivery, RowId
 from streamfw.brokerkit.leases.source import TableSource
 from streamfw.outcome import Ack, Outcome
 from streamfw_postgres.sessions.pool import HandlerPool
 from streamfw_postgres.store.transaction import PooledTransaction, Publisher
 
 
-class SettlingTransaction(PooledTransaction, Generic[Row]):
+class SettlingTransaction[Row: LeasedDelivery](PooledTransaction):
     """Keeps the source informed of a transaction with its `deliveries`. A subclass sends the statements for them."""
 
     def __init__(

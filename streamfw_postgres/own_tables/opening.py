@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import asyncpg
 
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger("streamfw.postgres")
-T = TypeVar("T")
 SHARED_SESSIONS: Final = 2
 """The number of sessions that claims and settlements share. Renewals have one further session."""
 # Matches a ``where=`` that may not fit into a suggested index: a function call, a subquery, the current time or a
@@ -184,7 +183,7 @@ class OwnTables:
         return {name: base for name, base in columns if name in needed}
 
 
-async def _try_on_server(
+async def _try_on_server[T](
     connection: SharedConnection, table: QueueTable, subject: str, work: Callable[[asyncpg.Connection], Awaitable[T]]
 ) -> T:
     """Run `work` in a transaction.

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Self
 
-from streamfw.brokerkit.leases.rows import Row
+from streamfw.brokerkit.leases.rows import LeasedDelivery
 from streamfw.brokerkit.leases.source import TableSource
 from streamfw.errors import BrokerRefused, LeaseLost
 from streamfw.outcome import Ack, Outcome
@@ -55,7 +55,7 @@ class LeasedTransaction(HandlerTransaction):
 class LockedTransaction(PostgresUnit):
     """The transaction that locks some rows, with their handler inside. Each kind of table has a subclass."""
 
-    def __init__(
+    def __init__[Row: LeasedDelivery](
         self,
         source: TableSource[Row],
         publisher: Publisher,

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import asyncpg
 
@@ -27,7 +27,6 @@ from streamfw_postgres.errors import DRIVER_ERRORS, may_have_broken_connection, 
 from .deadline import Deadline
 from .settings import Session, own_settings
 
-T = TypeVar("T")
 Connector = Callable[[str, Mapping[str, str]], Awaitable[Session]]
 """Connects for a purpose, with settings for the session. Raises `BrokerError`."""
 
@@ -36,7 +35,7 @@ class Cut(BrokerUnavailable):
     """The connection was lost during a statement, which may have taken effect."""
 
 
-async def _terminate_if_cancelled(
+async def _terminate_if_cancelled[T](
     work: Callable[[asyncpg.Connection], Awaitable[T]], connection: asyncpg.Connection
 ) -> T:
     try:
@@ -105,7 +104,7 @@ class DedicatedConnection:
         status: str = await self._call(lambda connection: connection.execute(sql, *args), timeout)
         return int(status.rpartition(" ")[2])
 
-    async def run(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None = None) -> T:
+    async def run[T](self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None = None) -> T:
         """Run several statements together, under one time limit."""
         task = asyncio.current_task()
         assert task is not None
@@ -118,7 +117,9 @@ class DedicatedConnection:
                 raise asyncio.CancelledError from error
             raise
 
-    async def atomically(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None = None) -> T:
+    async def atomically[T](
+        self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None = None
+    ) -> T:
         """Run `work` in a transaction: the open one, or else a new one.
 
         Unlike `run`, this counts as a single statement, so a `SharedConnection` repeats it after a lock timeout.
@@ -142,7 +143,7 @@ class DedicatedConnection:
 
         return await self._call(partial(_terminate_if_cancelled, in_transaction), timeout)
 
-    def _run(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> Awaitable[T]:
+    def _run[T](self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> Awaitable[T]:
         """Run `work`, and terminate the connection if that is cancelled."""
         return self._call(partial(_terminate_if_cancelled, work), timeout)
 
@@ -154,7 +155,7 @@ class DedicatedConnection:
         async with self._lock:
             await self._ensure_connected()
 
-    async def _call(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
+    async def _call[T](self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
         """Run `work` alone on the connection, within the time limit. Turn the driver's errors into `BrokerError`."""
         async with self._lock:
             connection = self._connection
@@ -235,7 +236,7 @@ class PinnedConnection(DedicatedConnection):
         super().__init__(name, refuse_to_reconnect, timeout)
         self._connection = session
 
-    async def _call(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
+    async def _call[T](self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
         try:
             return await super()._call(work, timeout)
         except asyncpg.InterfaceError as error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 import asyncpg
 
@@ -17,7 +17,6 @@ from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw_postgres.errors import DRIVER_ERRORS, describe_error, translate_error
 from streamfw_postgres.private import ASYNCPG
 
-T = TypeVar("T")
 HostArguments: TypeAlias = Mapping[str, object]
 """The arguments of `asyncpg.connect` that choose one host."""
 _Address: TypeAlias = str | tuple[str, int]
@@ -45,7 +44,9 @@ class Hosts:
         self._timeout = timeout
         self._primary: Host | None = None  # the last host that has worked
 
-    async def try_each(self, purpose: str, attempt: Callable[[HostArguments], Awaitable[T]], fixed: HostArguments) -> T:
+    async def try_each[T](
+        self, purpose: str, attempt: Callable[[HostArguments], Awaitable[T]], fixed: HostArguments
+    ) -> T:
         """Call `attempt` for one host after the other, and return its first result. `fixed` overrides the URL.
 
         Raises `BrokerUnavailable` with the fault of each host, or an error of `attempt` that is no outage.

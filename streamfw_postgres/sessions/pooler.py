@@ -20,7 +20,7 @@ import asyncio
 import struct
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import asyncpg
 
@@ -29,7 +29,6 @@ from streamfw.errors import BrokerRefused
 from .server_identity import identity_from_error, server_guard_sql
 from .settings import Session
 
-T = TypeVar("T")
 PoolMode = Literal["auto", "session", "transaction"]
 _DETECTION_ROUNDS = 6  # on a busy pooler, one round may see the same process by chance
 _MAX_DESCRIBED = 200  # statements whose types a session remembers
@@ -115,7 +114,7 @@ class PoolerSession(Session):
             return await execute(query, *args)
         return await self._on_known_server(lambda: execute(self._settings_script + query))
 
-    async def _on_known_server(self, send: Callable[[], Awaitable[T]]) -> T:
+    async def _on_known_server[T](self, send: Callable[[], Awaitable[T]]) -> T:
         """Send a statement with the settings, and again if their guard has failed, because nothing has run then."""
         while True:
             try:

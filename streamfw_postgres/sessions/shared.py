@@ -17,7 +17,6 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TypeVar
 
 import asyncpg
 
@@ -30,7 +29,6 @@ from .dedicated import Connector, DedicatedConnection
 from .pooler import apply_settings, set_local_sql
 from .settings import Session, own_settings
 
-T = TypeVar("T")
 _SHORT_LOCK_TIMEOUT = "10"  # milliseconds
 _SURPLUS_IDLE_SECONDS = 1.0  # until an unused session beyond the size is closed
 _MAX_TIMEOUT_FACTOR = 64.0
@@ -241,11 +239,11 @@ class SharedConnection(DedicatedConnection):
         self._check_open()
         self._pool.release(await self._pool.acquire(self._timeout))
 
-    async def _run(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
+    async def _run[T](self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
         async with self._lock:
             return await self._call_once(work, timeout, self._session_settings)
 
-    async def _call(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
+    async def _call[T](self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
         """Run `work`, and repeat it with a backoff while it fails on a lock."""
         async with self._lock:
             started_at = time.monotonic()
@@ -262,7 +260,7 @@ class SharedConnection(DedicatedConnection):
                 await asyncio.sleep(min(seconds_left, backoff * random.uniform(0.5, 1.0)))
                 backoff = min(3 * backoff, 0.5)
 
-    async def _call_once(
+    async def _call_once[T](
         self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None, settings: Mapping[str, str]
     ) -> T:
         """Run `work` once, on a session of the pool that has these `settings`."""

@@ -13,7 +13,7 @@ the same log.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from streamfw.errors import BrokerRefused
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
@@ -26,7 +26,6 @@ from .plans import SlotPlan
 from .stream import ReplicationStream
 from .timelines import TimelineHistory, read_history
 
-_Row = TypeVar("_Row")
 # $1 slot. Returns the pid of its reader or 0, its confirmed position, and a further column that replaces the braces.
 SLOT_SQL: Final = """
 select coalesce(active_pid, 0), coalesce(confirmed_flush_lsn - '0/0'::pg_lsn, 0)::bigint, {}
@@ -90,7 +89,7 @@ class LogComparison:
         positions.resume(start)
         return start
 
-    async def require_slot(self, rows: list[_Row]) -> list[_Row]:
+    async def require_slot[Row](self, rows: list[Row]) -> list[Row]:
         """Return the rows of a query for the slot. If there are none, report the gap and raise `BrokerRefused`."""
         if not rows:
             await self._handover.raise_if_resharded()

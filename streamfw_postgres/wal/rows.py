@@ -18,7 +18,7 @@ import struct
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from functools import cached_property
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -39,7 +39,6 @@ _TEXT_VALUE = 116  # t: a value in text form follows
 _NULL_VALUE = 110  # n
 _NEW_TUPLE = 78  # N, in the sixth byte: the change has only a new row
 _MAX_RELATIONS: Final = 100  # the number of table descriptions that a `PerRelation` caches
-T = TypeVar("T")
 
 
 def change_as_json(row: ChangedRow, with_rows: bool = True) -> bytes:
@@ -76,7 +75,7 @@ def key_of(row: ChangedRow, image: list[Any] | None = None) -> str | None:
     return (texts[0] if len(texts) == 1 else "\x1f".join(texts)) if texts else None
 
 
-class PerRelation(dict[Relation, T]):
+class PerRelation[T](dict[Relation, T]):
     """A cache that calls `make` once for each description of a table.
 
     Each connection brings new descriptions, so the cache is emptied when it gets too large.

@@ -19,7 +19,7 @@ import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import aiormq.exceptions
 
@@ -64,7 +64,6 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger("streamfw.rabbit")
-T = TypeVar("T")
 
 _MAX_GETS_PER_ROUND_TRIP: Final = 100
 # Each returned or acknowledged message is a command for a quorum queue. If too many are in flight, the server delays

@@ -18,7 +18,7 @@ import itertools
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import aiormq
 from pamqp import commands
@@ -31,7 +31,6 @@ from . import frame_writer as _frames
 from . import properties as _content
 from .channel import NACKED, OPEN, ChannelCounters, FieldTable, Properties, RawDelivery, Receipts, Returned
 
-T = TypeVar("T")
 log = logging.getLogger("streamfw.rabbit")
 _channel_ids: Final = itertools.count(1)
 
@@ -53,7 +52,7 @@ def call_listener(callback: Callable[..., None] | None, *arguments: object) -> N
             log.exception("a callback of a RabbitMQ channel failed: %r", callback)
 
 
-async def run_shielded(call: Coroutine[Any, Any, T], supervisor: Supervisor) -> T:
+async def run_shielded[T](call: Coroutine[Any, Any, T], supervisor: Supervisor) -> T:
     """Run a call of aiormq in a task of `supervisor`, so that it finishes even if the caller is cancelled.
 
     When aiormq closes a connection, its calls end with `CancelledError`. That becomes a `ConnectionError`, because the

@@ -19,7 +19,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 from weakref import WeakValueDictionary
 
 import aiormq
@@ -42,7 +42,6 @@ from .declaring_channel import DeclaringChannel
 from .transport import SocketFactory
 
 log = logging.getLogger("streamfw.rabbit")
-_ChannelT = TypeVar("_ChannelT", bound=aiormq.Channel)
 
 _CLOSE_TIMEOUT_SECONDS: Final = 5.0
 _FREE_NUMBER_TIMEOUT_SECONDS: Final = 10.0  # how long to wait for a free channel number
@@ -209,7 +208,7 @@ class ServerConnection(ABC):
         reached the server."""
         return self._register(aiormq.Channel(self.library, number, publisher_confirms=confirms))
 
-    def _register(self, channel: _ChannelT) -> _ChannelT:
+    def _register[ChannelT: aiormq.Channel](self, channel: ChannelT) -> ChannelT:
         """Register the channel with aiormq's connection."""
         channel.write_queue = cast("asyncio.Queue[ChannelFrame]", WriteQueue(self.library.write_queue, self.tasks))
         self.library.channels[channel.number] = channel

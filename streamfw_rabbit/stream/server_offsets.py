@@ -25,7 +25,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote, urlsplit
 
 from streamfw.brokerkit.secrets import Password, Secret
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("streamfw.rabbit")
 
-_T = TypeVar("_T")
 _PLAIN_SCHEME = "rabbitmq-stream"
 _TLS_SCHEME = "rabbitmq-stream+tls"
 _PORTS: Final = {_PLAIN_SCHEME: 5552, _TLS_SCHEME: 5551}
@@ -160,7 +159,7 @@ class _ServerBookmark(Bookmark):
         except _import_rstream().OffsetNotFound:
             return None
 
-    async def _run_request(self, request: Coroutine[object, None, _T]) -> _T:
+    async def _run_request[T](self, request: Coroutine[object, None, T]) -> T:
         """Run a request and return its result, unless the timeout passes or the connection is lost first.
 
         After any failure the connection is not used again. Raises a `BrokerError`.

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from streamfw_postgres.queue import Form
 from tests.debezium import oracle as debezium
@@ -57,11 +57,9 @@ from tests.services.postgres import OwnPostgres, Postgres
 from tests.services.rabbit import OwnCluster, OwnRabbit
 from tests.services.redis_cluster import own_cluster
 
-Server = TypeVar("Server")
-
 
 @dataclass(frozen=True, slots=True)
-class Suite(Generic[Server]):
+class Suite[Server]:
     """A round (`run`) gets a server of its own (`server`), a directory for what it writes down, and a seed. It returns
     its counts, or raises when the oracle objects. `what` describes one round. `alone`: no suite may run beside it.
 

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from streamfw_postgres.embedded.sharing import ServerUser
 from streamfw_postgres.embedded.steps import EmbeddedError, Steps, run
@@ -70,8 +70,6 @@ class Service(ABC):
         This is also called for a home that a killed run left: an object that never started has to find the processes.
         """
 
-
-AnyService = TypeVar("AnyService", bound=Service)
 
 _leftovers: dict[str, Callable[[Path], Service]] = {}
 
@@ -145,7 +143,7 @@ def ask_for(marker: str) -> None:
 
 
 @contextmanager
-def running(service: AnyService) -> Iterator[AnyService]:
+def running[AnyService: Service](service: AnyService) -> Iterator[AnyService]:
     """Use the server: started unless it runs, stopped and removed if nobody else uses it at the end."""
     ask_for(service.marker)
     try:

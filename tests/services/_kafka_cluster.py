@@ -16,7 +16,6 @@ from collections.abc import Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -30,8 +29,6 @@ from ._kafka_java import Java, KafkaServerError, locked, programs
 from ._kafka_nodes import Login, Node
 
 __all__ = ["ONE", "THREE", "Cluster", "Kafka", "Kind", "ready_programs"]
-
-T = TypeVar("T")
 
 
 # ---------------------------------------------------------------------- how to reach one
@@ -292,7 +289,7 @@ def _choose_logins() -> list[dict[str, str]]:
     ]
 
 
-def _in_thread(work: Coroutine[object, object, T]) -> T:
+def _in_thread[T](work: Coroutine[object, object, T]) -> T:
     """Run it in an event loop of its own, also where this thread has one that runs."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, work).result()

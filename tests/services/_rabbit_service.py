@@ -6,7 +6,6 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
 from streamfw_postgres.embedded.steps import Steps
@@ -18,7 +17,6 @@ from ._rabbit_vhosts import permissions
 
 __all__ = ["URL", "Rabbit", "RabbitService", "closing", "external"]
 
-T = TypeVar("T")
 
 URL = "TEST_RABBITMQ_URL"
 """The environment variable; one that begins with STREAMFW_ would be a setting of the app that a test runs."""
@@ -85,7 +83,7 @@ class Rabbit:
     def _node(self) -> Node:
         return Node(self._known(self.home))
 
-    def _known(self, value: T | None) -> T:
+    def _known[T](self, value: T | None) -> T:
         if not value:
             raise RabbitServerError(f"{self.host}:{self.port} was not started here: unset {URL} for this test")
         return value

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
-from typing import Annotated, Any, TypeVar, assert_type
+from typing import Annotated, Any, assert_type
 
 import asyncpg
 import msgspec
@@ -228,10 +228,7 @@ async def types_that_are_no_classes(jobs: Jobs, events: SyncApp, out: SyncPublis
     assert_type(tb.dead_letters("orders", Order | None)[0].value, Order | None)
 
 
-Reply = TypeVar("Reply")
-
-
-async def ask(reply: type[Reply]) -> Reply:
+async def ask[Reply](reply: type[Reply]) -> Reply:
     return await shop.request("billing.price", 1, reply)
 
 

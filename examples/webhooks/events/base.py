@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import typing
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -66,7 +66,6 @@ class Event(msgspec.Struct, frozen=True, tag_field="event"):
         return account.login if account is not None else "github"
 
 
-E = TypeVar("E", bound=Event)
 Handler = Callable[..., Awaitable[str]]
 
 handlers: dict[type[Event], Handler] = {}

@@ -6,16 +6,14 @@ waits in the process and its row stays claimed. Then `TableSource.note_attempt` 
 
 from __future__ import annotations
 
-from typing import Generic
-
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError
 
-from .rows import LeaseTable, Row, RowId
+from .rows import LeasedDelivery, LeaseTable, RowId
 
 
-class AttemptWriter(Generic[Row]):
+class AttemptWriter[Row: LeasedDelivery]:
     """Writes attempt counts in the background. Counts that are recorded while a statement runs go into the next one."""
 
     def __init__(self, table: LeaseTable[Row], tasks: Supervisor) -> None:

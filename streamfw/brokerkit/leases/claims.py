@@ -19,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Generic, cast
+from typing import cast
 
 import msgspec
 
@@ -34,13 +34,13 @@ from .isolation import count_deliverable
 from .lock_waiters import LockWaiters, WaiterStatements
 from .outcome_writer import OutcomeWriter
 from .renewal import OutageTracker
-from .rows import Claim, OpenRows, Row, RowId, new_token
+from .rows import Claim, LeasedDelivery, OpenRows, RowId, new_token
 from .table import TableStatements
 
 _INITIAL_BODY_BYTES = 64 * 1024  # the assumed size of a body until one has been seen
 
 
-class Claimed(msgspec.Struct, Generic[Row]):
+class Claimed[Row: LeasedDelivery](msgspec.Struct):
     """The result of a claim: either `deliveries`, or `suspects` that have to run alone.
 
     - `recovered`: the highest `recovered` (the count of crashes) among the suspects.
@@ -56,7 +56,7 @@ class Claimed(msgspec.Struct, Generic[Row]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ClaimContext(Generic[Row]):
+class ClaimContext[Row: LeasedDelivery]:
     """The parts of a `TableSource` that its `Claims` work with."""
 
     subscription: Subscription
@@ -73,7 +73,7 @@ class ClaimContext(Generic[Row]):
     """Called when rows were released between two claims."""
 
 
-class Claims(ABC, Generic[Row]):
+class Claims[Row: LeasedDelivery](ABC):
     """Claims rows for one source, one claim at a time. A back end implements `_claim_rows`.
 
     With `waiter_table`, a subscriber with locks leaves its waiters in the table. Without, it claims them like any row.

@@ -23,7 +23,7 @@ from typing import Final, Protocol, runtime_checkable
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerClosed, BrokerError
 
-from .rows import Claim, Row
+from .rows import Claim, LeasedDelivery
 from .term import RENEW_AFTER, renewal_retry_delay
 
 # Older claims are forgotten; each was searched for at least once before the next claim was sent.
@@ -39,7 +39,7 @@ def is_about_to_expire(claim: Claim, term: float) -> bool:
 
 
 @runtime_checkable
-class FindsUnseen(Protocol[Row]):
+class FindsUnseen[Row: LeasedDelivery](Protocol):
     """A table whose claims write leases."""
 
     async def find_unseen(self, claim: Claim) -> list[Row]:

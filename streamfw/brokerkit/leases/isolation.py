@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
-from typing import Generic, Protocol
+from typing import Protocol
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.suspects import (
@@ -32,7 +32,7 @@ from streamfw.brokerkit.suspects import (
     together,
 )
 
-from .rows import LeasedDelivery, LeaseStatements, OpenRows, RecoveredStore, Row
+from .rows import LeasedDelivery, LeaseStatements, OpenRows, RecoveredStore
 
 __all__ = ["Neighbour", "RowIsolation", "count_deliverable"]
 
@@ -68,7 +68,7 @@ class Neighbour(Protocol):
         """Scan the table for rows."""
 
 
-class RowIsolation(Generic[Row]):
+class RowIsolation[Row: LeasedDelivery]:
     """Delivers the suspects of one source through an `Isolator`, and is its `Evidence`.
 
     - `wait`: waits until the given loop time, or until something changes.

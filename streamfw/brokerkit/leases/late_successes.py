@@ -21,15 +21,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
-from typing import Generic
 
-from .rows import LeaseTable, Row, RowId, Version
+from .rows import LeasedDelivery, LeaseTable, RowId, Version
 
 MAX_REMEMBERED_ROWS = 10_000  # beyond this many, the oldest rows are forgotten, and may be handled again
 _RETRY_SECONDS = 0.2  # between two tries to remove locked rows
 
 
-class LateSuccesses(Generic[Row]):
+class LateSuccesses[Row: LeasedDelivery]:
     """The rows of one source that were handled successfully after they were lost, and that may still exist.
 
     `OutcomeWriter` adds them. The source's claims skip them until they are removed.

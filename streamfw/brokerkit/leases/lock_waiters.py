@@ -25,11 +25,11 @@ import math
 import time
 from collections import Counter, deque
 from collections.abc import Collection, Sequence
-from typing import Final, Generic, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from streamfw.contracts.limits import Locks
 
-from .rows import Claim, OpenRows, Row, RowId
+from .rows import Claim, LeasedDelivery, OpenRows, RowId
 
 LOCK_POLL_SECONDS: Final = 0.2  # between two claims while rows wait for a lock
 _EXPECT_KEYS_SECONDS: Final = 600.0  # after so long without a key, claims are the usual ones again
@@ -54,7 +54,7 @@ class QueueEntry(NamedTuple):
     is_leased: bool
 
 
-class WaiterStatements(Protocol[Row]):
+class WaiterStatements[Row: LeasedDelivery](Protocol):
     """The statements for a queue with locks. They raise `BrokerError`."""
 
     async def read_entries(self, after: QueuePosition | None, limit: int) -> Sequence[QueueEntry]:
@@ -114,7 +114,7 @@ class _QueueScan:
             self.place = QueuePosition(page[-1].priority, page[-1].id)
 
 
-class LockWaiters(Generic[Row]):
+class LockWaiters[Row: LeasedDelivery]:
     """Claims rows for a source whose keys are locks, and leaves the waiters in the table."""
 
     def __init__(self, table: WaiterStatements[Row], locks: Locks, in_flight: OpenRows[Row]) -> None:

@@ -11,16 +11,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextvars import Context
-from typing import Final, Generic
+from typing import Final
 
-from .rows import Row
+from .rows import LeasedDelivery
 from .source import TableSource
 
 # Short, because another process can claim a row at once if its lease has ended while it was locked.
 _CHECK_SECONDS: Final = 0.1
 
 
-class LockWatch(Generic[Row]):
+class LockWatch[Row: LeasedDelivery]:
     """Watches the transaction that has locked `rows`. `is_disconnected` must answer without a round trip."""
 
     def __init__(self, source: TableSource[Row], rows: Sequence[Row], is_disconnected: Callable[[], bool]) -> None:

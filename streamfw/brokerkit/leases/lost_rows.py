@@ -16,17 +16,17 @@ because the same row may have been claimed again.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, Generic
+from typing import Final
 
 from streamfw.broker import Delivery, PumpControl
 
 from .claims import Claims
-from .rows import OpenRows, Row, RowId
+from .rows import LeasedDelivery, OpenRows, RowId
 
 _MAX_ROWS_PER_STATEMENT: Final = 1000
 
 
-class LostRows(Generic[Row]):
+class LostRows[Row: LeasedDelivery]:
     """The lost rows of one source. `on_free` gets the priority and id of each row that claims may take again."""
 
     def __init__(self, in_flight: OpenRows[Row], on_free: Callable[[int, RowId], None]) -> None:

@@ -20,14 +20,14 @@ import itertools
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeAlias, cast
+from typing import TypeAlias, cast
 
 from streamfw.broker import Settlement
 from streamfw.errors import BrokerError, LeaseLost, SettleBlocked, SettleError
 from streamfw.outcome import ACK, RELEASE, DeadLetter
 
 from .late_successes import LateSuccesses
-from .rows import LeasedDelivery, OpenRows, Row, RowId
+from .rows import LeasedDelivery, OpenRows, RowId
 from .table import BACK, DEFER, RETRY, RowUpdate, TableStatements, update_for_outcome
 
 _SettleFunction: TypeAlias = Callable[[Sequence[Settlement]], Awaitable[Sequence[SettleError]]]
@@ -42,7 +42,7 @@ class ReturnedRows:
     has_released: bool = False  # some were released, so that other processes may take them
 
 
-class OutcomeWriter(Generic[Row]):
+class OutcomeWriter[Row: LeasedDelivery]:
     """Writes the outcomes for one source.
 
     - `on_free`: is called with the priority and the id of each row that is available again at once.

@@ -15,18 +15,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, Generic, cast
+from typing import Final, cast
 
 from streamfw.broker import Delivery, Subscription, Waiting
 from streamfw.outcome import RELEASE
 
-from .rows import Row
+from .rows import LeasedDelivery
 from .table import BACK, DEFER, RowUpdate
 
 _MAX_ROWS_PER_STATEMENT: Final = 2000
 
 
-class Requeuer(Generic[Row]):
+class Requeuer[Row: LeasedDelivery]:
     """Takes waiting messages from the pump of one source, and keeps them until they are stored.
 
     - `lease`: the duration of a lease, in seconds.

@@ -15,18 +15,18 @@ later rows of its key would overtake. So an ordered source waits for those handl
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, Protocol, cast
+from typing import Protocol, cast
 
 from streamfw.broker import Settlement, Subscription
 from streamfw.outcome import RELEASE
 
 from .isolation import RowIsolation
 from .lost_rows import LostRows
-from .rows import OpenRows, Row, RowId
+from .rows import LeasedDelivery, OpenRows, RowId
 from .table import TableStatements
 
 
-class _ReconnectingSource(Protocol[Row]):
+class _ReconnectingSource[Row: LeasedDelivery](Protocol):
     """The part of `TableSource` that is needed here."""
 
     subscription: Subscription
@@ -40,7 +40,7 @@ class _ReconnectingSource(Protocol[Row]):
     async def settle(self, settlements: Sequence[Settlement]) -> object: ...
 
 
-class Reconnection(Generic[Row]):
+class Reconnection[Row: LeasedDelivery]:
     """The state of one source between a replaced connection and its next claim.
 
     `on_dropped` is called with rows that were lost before their handlers started.

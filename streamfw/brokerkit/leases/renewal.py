@@ -24,7 +24,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, Generic
+from typing import Final
 
 from streamfw.broker import PumpControl
 from streamfw.brokerkit.trouble import Trouble
@@ -32,7 +32,7 @@ from streamfw.contracts.supervisor import StepResult, Supervisor
 from streamfw.errors import BrokerError
 
 from .heartbeat import keep_renewing
-from .rows import Claim, LeaseStatements, OpenRows, Row, RowId
+from .rows import Claim, LeasedDelivery, LeaseStatements, OpenRows, RowId
 from .term import RENEW_AFTER, VALID_FOR, grace_of, longest_silence, renewal_retry_delay
 
 _REPRIEVE_SECONDS: Final = 1.0  # see `Renewer.renew_unlocked`
@@ -84,7 +84,7 @@ class OutageTracker:
             self.grace_until = now + grace_of(self._term)
 
 
-class Renewer(Generic[Row]):
+class Renewer[Row: LeasedDelivery]:
     """Renews the leases of a source's rows in flight, each time for `lease` seconds (their term).
 
     `on_lost` is called with lost deliveries, which are already marked. `check_leases` is called at least every

@@ -16,11 +16,10 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from .term import longest_silence, reconnect_delay
 
-T = TypeVar("T")
 _MAX_PARALLEL_ATTEMPTS: Final = 4  # the first attempt and the three latest ones
 
 
@@ -37,7 +36,7 @@ class RenewalTimeouts:
         self.term = min(self.term, term)
         self.reply_timeout = longest_silence(self.term)
 
-    async def connect(self, open_connection: Callable[[], Awaitable[T]], close: Callable[[T], None]) -> T:
+    async def connect[T](self, open_connection: Callable[[], Awaitable[T]], close: Callable[[T], None]) -> T:
         """Call `open_connection`, again and again in parallel while it hangs, and return the first connection that
         opens.
 
@@ -72,12 +71,12 @@ class RenewalTimeouts:
                 _abandon_attempt(attempt, close)
 
 
-def _abandon_attempt(attempt: asyncio.Future[T], close: Callable[[T], None]) -> None:
+def _abandon_attempt[T](attempt: asyncio.Future[T], close: Callable[[T], None]) -> None:
     """Cancel an attempt to connect, and close its connection if it has opened one all the same."""
     attempt.cancel()
     attempt.add_done_callback(partial(_close_if_open, close))
 
 
-def _close_if_open(close: Callable[[T], None], attempt: asyncio.Future[T]) -> None:
+def _close_if_open[T](close: Callable[[T], None], attempt: asyncio.Future[T]) -> None:
     if not attempt.cancelled() and attempt.exception() is None:
         close(attempt.result())

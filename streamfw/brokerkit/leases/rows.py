@@ -15,7 +15,7 @@ import secrets
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from logging import Logger
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from streamfw.broker import Settlement
 from streamfw.brokerkit.urls import number
@@ -30,15 +30,12 @@ __all__ = [
     "LeasedDelivery",
     "OpenRows",
     "RecoveredStore",
-    "Row",
     "RowId",
     "Version",
     "lease_mistakes",
     "new_token",
 ]
 
-Row = TypeVar("Row", bound="LeasedDelivery")
-_Row_contra = TypeVar("_Row_contra", bound="LeasedDelivery", contravariant=True)
 Version = tuple[str, float | None]  # message id and timestamp, which tell apart two rows that had the same id
 # The bounds of the option ``lease``. It cannot be much shorter, because a renewal must fit into a tenth of it; see
 # `term.py`.
@@ -62,29 +59,29 @@ def new_token() -> int:
     return secrets.randbits(62) | 1
 
 
-class RecoveredStore(Protocol[_Row_contra]):
+class RecoveredStore[Row: LeasedDelivery](Protocol):
     """The place that keeps the evidence of crashes."""
 
-    async def store_recovered(self, row: _Row_contra, recovered: int) -> None:
+    async def store_recovered(self, row: Row, recovered: int) -> None:
         """Store a row's `recovered`: its count of crashes, with the level that `brokerkit.suspects` describes."""
 
 
-class LeaseStatements(RecoveredStore[_Row_contra], Protocol):
+class LeaseStatements[Row: LeasedDelivery](RecoveredStore[Row], Protocol):
     """The statements of one source. They raise `BrokerError`, and change a row only if it has its claim's token."""
 
     log: Logger
 
-    async def renew(self, rows: Sequence[_Row_contra]) -> Collection[RowId]:
+    async def renew(self, rows: Sequence[Row]) -> Collection[RowId]:
         """Extend the leases of rows that are not locked, and return their ids. Without rows, only reach the server."""
 
-    async def find_owned(self, rows: Sequence[_Row_contra]) -> Collection[RowId]:
+    async def find_owned(self, rows: Sequence[Row]) -> Collection[RowId]:
         """Return the ids of rows that still have their token, after any settlement that is under way."""
 
 
-class LeaseTable(LeaseStatements[_Row_contra], Protocol):
+class LeaseTable[Row: LeasedDelivery](LeaseStatements[Row], Protocol):
     """The further statements of a source whose messages are rows."""
 
-    async def store_attempts(self, rows: Sequence[_Row_contra]) -> None:
+    async def store_attempts(self, rows: Sequence[Row]) -> None:
         """Store `Delivery.attempt`."""
 
     async def remove_late_successes(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
@@ -95,7 +92,7 @@ class LeaseTable(LeaseStatements[_Row_contra], Protocol):
         """
 
 
-class OpenRows(Generic[Row]):
+class OpenRows[Row: LeasedDelivery]:
     """The deliveries of a source that are claimed and not yet settled.
 
     - `rows`: all of them, by id.

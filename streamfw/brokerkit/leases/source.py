@@ -28,7 +28,7 @@ import time
 from abc import abstractmethod
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Generic, Protocol, cast
+from typing import Protocol, cast
 
 from streamfw.broker import Delivery, Health, PumpControl, Settlement, Source, Subscription, Waiting
 from streamfw.contracts.supervisor import supervisor_of
@@ -49,7 +49,7 @@ from .outcome_writer import OutcomeWriter
 from .put_back import Requeuer
 from .reconnection import Reconnection
 from .renewal import Renewer
-from .rows import OpenRows, Row, RowId
+from .rows import LeasedDelivery, OpenRows, RowId
 from .table import RowUpdate, TableStatements
 
 # Seconds that closing may take if the server does not answer.
@@ -103,7 +103,7 @@ class TableTraits:
     """The user's triggers may make the settlement of a single row slow."""
 
 
-class TableSource(Source, Generic[Row]):
+class TableSource[Row: LeasedDelivery](Source):
     """One subscription to a table.
 
     This class has the parts that are the same for all servers:

@@ -8,7 +8,7 @@ rows of its key must run in order.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeAlias
+from typing import Final, Literal, NamedTuple, Protocol, TypeAlias
 
 from streamfw.brokerkit.header_column import interrupted_at, was_started, with_error, with_interruption
 from streamfw.errors import ArgumentError, BrokerError
@@ -17,7 +17,7 @@ from streamfw.outcome import RELEASE, Ack, DeadLetter, Drop, Outcome, Retry
 from streamfw.outcome.postponed import Postponed
 from streamfw.util.clock import wall_time
 
-from .rows import LeasedDelivery, LeaseTable, Row, RowId
+from .rows import LeasedDelivery, LeaseTable, RowId
 
 # The actions of a row update. They are numbers, because Postgres's statement gets them in an array of integers.
 RETRY = 1  # due again after a delay; the attempt counts
@@ -38,7 +38,7 @@ FailureType: TypeAlias = Literal["cut", "locked", "refused", "slow"]
 """
 
 
-class RowUpdate(NamedTuple, Generic[Row]):
+class RowUpdate[Row: LeasedDelivery](NamedTuple):
     """An outcome as a table stores it. `action` is one of the actions above, and `delay` the delay in seconds."""
 
     row: Row
@@ -47,7 +47,7 @@ class RowUpdate(NamedTuple, Generic[Row]):
     outcome: Outcome
 
 
-def update_for_outcome(row: Row, outcome: Outcome, has_dead_letters: bool) -> RowUpdate[Row]:
+def update_for_outcome[Row: LeasedDelivery](row: Row, outcome: Outcome, has_dead_letters: bool) -> RowUpdate[Row]:
     """Return the row update that stores an outcome. Without dead letters, a `DeadLetter` removes the row."""
     if isinstance(outcome, Retry):
         return RowUpdate(row, RETRY if outcome.counted else DEFER, float(outcome.after or 0), outcome)
@@ -71,7 +71,7 @@ def dead_letter_headers_of(row: LeasedDelivery, outcome: Outcome, group: str, ta
     return dead_letter_headers(original, *details, details=outcome.details, target=target)
 
 
-def retry_headers(update: RowUpdate[Row]) -> bytes | None:
+def retry_headers[Row: LeasedDelivery](update: RowUpdate[Row]) -> bytes | None:
     """Return the new value of a row's headers column, or None if the column stays as it is.
 
     A retry stores its last error there. A row that is released after its handler was interrupted stores the time, from
@@ -94,7 +94,7 @@ def retry_headers(update: RowUpdate[Row]) -> bytes | None:
     return with_interruption(headers or stored, interrupted_at(stored))
 
 
-class TableStatements(LeaseTable[Row], Protocol):
+class TableStatements[Row: LeasedDelivery](LeaseTable[Row], Protocol):
     """All statements of one source except its claim. Each takes effect as a whole or not at all."""
 
     async def acknowledge(self, rows: Sequence[Row]) -> int:

@@ -11,7 +11,7 @@ under the queue name `address_list_name`.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -22,11 +22,9 @@ from .database import Dialect, Session, Work, qmarks
 from .schema import as_key
 from .unique import UniqueKeys
 
-T = TypeVar("T")
-
 
 class _WorkRunner(Protocol):
-    def __call__(self, work: Work[T], /) -> Awaitable[T]:
+    def __call__[T](self, work: Work[T], /) -> Awaitable[T]:
         """Run `work` with a session, and return its result."""
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from streamfw.brokerkit.store.caller_unit import CallerUnit, CommitProbe
 from streamfw.brokerkit.store.callers import Drivers, caller_connections, wrong_database_error
@@ -18,8 +18,6 @@ from streamfw.contracts.store.transactions import Transactions
 from streamfw.message import Outgoing
 
 from .connection import SqlConnection
-
-T = TypeVar("T")
 
 
 class OtherDatabase(Enum):
@@ -47,7 +45,7 @@ class SqlCallerUnit(CallerUnit):
     def _address(self) -> str:
         """Return the name of the broker's database for errors, without credentials."""
 
-    async def _in_our_database(self, operation: Callable[[Any], Awaitable[T | OtherDatabase]]) -> T:
+    async def _in_our_database[T](self, operation: Callable[[Any], Awaitable[T | OtherDatabase]]) -> T:
         """Call `operation` with each driver's connection of the caller in turn, and return the first result that is not
         `ELSEWHERE`. Errors of the driver are raised unchanged, like those of the caller's own statements."""
         for caller in self._callers:

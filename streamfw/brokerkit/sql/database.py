@@ -68,7 +68,7 @@ class OpenTransaction(Protocol):
     async def begin(self, first: Work[None] | None) -> None:
         """Begin, and run `first`."""
 
-    async def run(self, work: Work[T]) -> T:
+    async def run[T](self, work: Work[T]) -> T:
         """Run work in the transaction, after the handler's other calls that are under way."""
 
     async def commit(self, last: Work[None] | None) -> None:
@@ -191,25 +191,25 @@ class Database(ABC):
     log: Logger
 
     @abstractmethod
-    async def read(self, work: Work[T]) -> T:
+    async def read[T](self, work: Work[T]) -> T:
         """Run work that only reads."""
 
     @abstractmethod
-    async def write(self, work: Work[T]) -> T:
+    async def write[T](self, work: Work[T]) -> T:
         """Run work in a transaction, and commit."""
 
-    async def settle(self, work: Work[T]) -> T:
+    async def settle[T](self, work: Work[T]) -> T:
         """Like `write`, but soon fail as ``locked`` if another session has one of its rows."""
         return await self.write(work)
 
     def add_lease_term(self, term: float) -> None:  # noqa: B027  # only a remote server can fail to answer
         """Record that `renew` or `reserve` extends leases that last `term` seconds; see `RenewalTimeouts`."""
 
-    async def reserve(self, work: Work[T]) -> T:
+    async def reserve[T](self, work: Work[T]) -> T:
         """Like `write`, for work that also extends leases."""
         return await self.write(work)
 
-    async def renew(self, work: Work[T], read_instead: Work[T]) -> T:
+    async def renew[T](self, work: Work[T], read_instead: Work[T]) -> T:
         """Run work that extends leases, without waiting for handlers.
 
         If a handler of this process has locked the whole database, return the result of `read_instead`, which only
@@ -217,7 +217,7 @@ class Database(ABC):
         """
         return await self.write(work)
 
-    async def write_or_join(self, work: Work[T]) -> T:
+    async def write_or_join[T](self, work: Work[T]) -> T:
         """Like `write`, but in the transaction of the calling handler if it would have to wait for that."""
         return await self.write(work)
 
@@ -243,7 +243,7 @@ def qmarks(values: Sized) -> str:
     return ("?," * len(values))[:-1]
 
 
-def chunks(items: Sequence[T], size: int = 1000) -> Iterator[Sequence[T]]:
+def chunks[T](items: Sequence[T], size: int = 1000) -> Iterator[Sequence[T]]:
     """Split items so that one statement can take each part."""
     for start in range(0, len(items), size):
         yield items[start : start + size]

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Awaitable, Collection, Mapping, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
@@ -28,7 +28,6 @@ from .database import ResultRow as Row
 from .job_lists import list_query, next_task_query, task_query
 
 log = logging.getLogger("streamfw")
-T = TypeVar("T")
 _UPDATED_COLUMNS: Final = (
     "state",
     "round",
@@ -61,7 +60,7 @@ _NO_DETAILS: Final = (
 
 
 class _WorkRunner(Protocol):
-    def __call__(self, work: Work[T], /) -> Awaitable[T]:
+    def __call__[T](self, work: Work[T], /) -> Awaitable[T]:
         """Run `work` with a session, and return its result."""
 
 
@@ -98,7 +97,7 @@ def _to_record(row: Row, now: int) -> Record:
 def _explain_missing_details(run: _WorkRunner) -> _WorkRunner:
     """Wrap `run`, so that a table without the columns of the details raises `BrokerRefused` with advice."""
 
-    async def run_and_explain(work: Work[T]) -> T:
+    async def run_and_explain[T](work: Work[T]) -> T:
         try:
             return await run(work)
         except Exception as error:  # the error may come from a caller's own driver, so only its text tells

@@ -20,7 +20,6 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import cached_property, partial
-from typing import TypeVar
 
 import msgspec
 
@@ -61,7 +60,6 @@ from .own_columns import query_value_to_json
 from .own_layout import OwnLayout
 from .rows import SqlRow, SqlRows, as_bytes
 
-T = TypeVar("T")
 # The columns of a record of `select_list`, by position: 0 the payload, 1 ``leased_until``, 2 to 8 these roles (only if
 # the table has any of them), then the columns of a row that is its own message, and last the id.
 _SELECTED_ROLES = ("message_id", "key", "attempts", "created", "headers", "priority", "due")
@@ -230,7 +228,7 @@ class OwnRows(SqlRows):
     def _select_list(self) -> str:  # type: ignore[override]
         return select_list(self.layout)
 
-    async def _retry_after_migration(self, session: Session | None, action: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_after_migration[T](self, session: Session | None, action: Callable[[], Awaitable[T]]) -> T:
         """Run `action`. If it fails because a migration has removed a column or an index, read the layout again and
         repeat it.
 

@@ -10,7 +10,7 @@ process renews while the row is in flight. *Work* is an async function of a data
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 from streamfw.brokerkit.leases.lock_watch import LockWatch
 from streamfw.brokerkit.leases.source import SourceOwner
@@ -27,8 +27,6 @@ from .database import Database, OpenTransaction, Session, Work
 from .queues import StandardTable
 from .rows import SqlRows
 from .unique_changes import MessageChanges
-
-T = TypeVar("T")
 
 
 class UnitStore(NamedTuple):
@@ -108,7 +106,7 @@ class SqlUnit(UnitOfWork):
         """See `UnitOfWork.execute`."""
         await self.run(lambda session: session.run(sql, values))
 
-    async def run(self, work: Work[T]) -> T:
+    async def run[T](self, work: Work[T]) -> T:
         """Run work of the store, in the handler's current savepoint."""
         await self.join()  # ties the work to an ORM's current transaction or savepoint
         return await self.open.run(work)
@@ -123,7 +121,7 @@ class SqlUnit(UnitOfWork):
         return await self.open.run(lambda session: self._store(session, messages))
 
     async def _store(self, session: Session, messages: Sequence[Outgoing]) -> list[PublishError | None]:
-        async def write_separately(work: Work[T]) -> T:
+        async def write_separately[T](work: Work[T]) -> T:
             try:
                 return await self._database.settle(work)
             except BrokerUnavailable:  # the lock of an earlier publish in this transaction can cover a new queue's gap

@@ -17,12 +17,11 @@ from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from inspect import isawaitable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from streamfw.brokerkit.private.django import CALLERS
 from streamfw.errors import BrokerRefused, Unsupported
 
-T = TypeVar("T")
 _TRANSACTION_OPTIONAL: Final = ContextVar("streamfw_transaction_optional", default=False)
 
 
@@ -114,7 +113,7 @@ class CallerConnection(NamedTuple):
             warn_if_connection_uncommitted(getattr(self.bind, "sync_connection", self.bind))
         return self.bind
 
-    async def run(self, work: Callable[[Any], Awaitable[T]]) -> T:
+    async def run[T](self, work: Callable[[Any], Awaitable[T]]) -> T:
         """Call `work` with SQLAlchemy's connection.
 
         A connection that has joined a handler's transaction shares one driver connection with other sessions. It has a
@@ -127,7 +126,7 @@ class CallerConnection(NamedTuple):
         result: T = await for_store(partial(work, connection), needs_transaction())
         return result
 
-    def run_on_driver(self, work: Callable[[Any], Awaitable[T]]) -> Awaitable[T]:
+    def run_on_driver[T](self, work: Callable[[Any], Awaitable[T]]) -> Awaitable[T]:
         """Call `work` with the driver's connection, inside the transaction of its ORM."""
         if self.bind is None:
             return work(self.driver_connection)

@@ -18,12 +18,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Literal, ParamSpec, TypeAlias, TypeVar
+from typing import Literal, TypeAlias
 
 from streamfw.contracts.store.watch import SilenceCheck
 
-P = ParamSpec("P")
-T = TypeVar("T")
 WaitType: TypeAlias = Literal["round trip", "listener", "hook", "connecting"]
 # Takes the driver's connection, and a function that says whether the wait still lasts. Returns whether the server
 # proves that the connection is lost.
@@ -104,7 +102,7 @@ def report_wait(wait_type: WaitType | None, driver: object = None) -> None:
         watch.running = int(wait_type is not None)
 
 
-def send_as_round_trip(send: Callable[[T], object], connection: T) -> object:
+def send_as_round_trip[T](send: Callable[[T], object], connection: T) -> object:
     """Return ``send(connection)``, and report the call as a round trip to the current `OrmWatch`.
 
     `connection` is that of a driver, or SQLAlchemy's wrapper of one.
@@ -121,7 +119,7 @@ def send_as_round_trip(send: Callable[[T], object], connection: T) -> object:
         report_wait(*previous_wait)
 
 
-def with_orm_watch(function: Callable[P, T]) -> Callable[P, T]:
+def with_orm_watch[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Return `function` so that it reports to the current watch from another thread or context."""
     watch = _CURRENT_WATCH.get()
 

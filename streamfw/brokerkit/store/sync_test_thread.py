@@ -10,15 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from streamfw.contracts.store.sql import in_thread
 
 from .orm_watch import with_orm_watch
 
 __all__ = ["SYNC_TEST_THREAD", "SyncTestThread", "in_handler_thread"]
-
-T = TypeVar("T")
 
 
 class SyncTestThread(Protocol):
@@ -33,7 +31,7 @@ class SyncTestThread(Protocol):
         It is called in the test's thread.
         """
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         """Run `function` in the test's thread, as soon as the test waits for the app. It replaces `in_thread`."""
 
     def report(self, error: BaseException, note: str) -> None:
@@ -44,7 +42,7 @@ SYNC_TEST_THREAD: ContextVar[SyncTestThread | None] = ContextVar("streamfw_host"
 """Set while a `SyncTestApp` builds and runs its app."""
 
 
-async def in_handler_thread(function: Callable[[], T]) -> T:
+async def in_handler_thread[T](function: Callable[[], T]) -> T:
     """Run `function` in a thread, where it uses the same database connections as `def` handlers."""
     test_thread = SYNC_TEST_THREAD.get()
     if test_thread is None:

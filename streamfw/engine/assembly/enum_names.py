@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from copy import copy
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import msgspec
 
@@ -24,8 +24,6 @@ from streamfw.util.conversions import exact_text, name_text
 from streamfw.vocabulary.declaration import Declaration
 
 from .own_classes import is_streamfw_object
-
-T = TypeVar("T")
 
 _EXTRA_NAME_FIELDS: Final = ("exchange", "bind", "retry_topic")
 """The fields of sources with the names of further exchanges or topics. No stored name is derived from those."""
@@ -64,7 +62,7 @@ def _plain_source(source: object, url: str) -> object:
     return with_plain_fields(source, keeps_name=not needs_value)
 
 
-def with_plain_fields(value: T, keeps_name: bool = False) -> T:
+def with_plain_fields[T](value: T, keeps_name: bool = False) -> T:
     """Return a source object or an exchange with plain text in its fields.
 
     It is the same object if nothing changes. With `keeps_name`, a member in the field ``name`` stays.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, Unpack, get_args, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Unpack, get_args, overload
 from uuid import UUID
 
 from streamfw.brokerkit.own_tables.options import QueueTable
@@ -29,11 +29,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Publisher"]
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-class Publisher(Generic[T]):
+class Publisher[T]:
     """Publishes one type of payload to one queue.
 
     As a parameter of a handler, it publishes on the handler's broker: ``receipts: Annotated[Publisher[Receipt],
@@ -187,11 +184,11 @@ class Publisher(Generic[T]):
         )
 
     @overload
-    async def request(
+    async def request[R](
         self, payload: T, reply: type[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]
     ) -> R: ...
     @overload
-    async def request(
+    async def request[R](
         self, payload: T, reply: TypeForm[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]
     ) -> R: ...
     async def request(

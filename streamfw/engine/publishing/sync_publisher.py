@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Unpack, overload
 from uuid import UUID
 
 from streamfw.errors import NotRunning
@@ -30,9 +30,6 @@ if TYPE_CHECKING:
 
 __all__ = ["SyncPublisher", "read_in_this_thread", "with_thread_connection"]
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 
 def with_thread_connection(options: PublishOptions) -> PublishOptions:
     """Return the options with Django's connection itself instead of the proxy ``django.db.connection``.
@@ -47,7 +44,7 @@ def with_thread_connection(options: PublishOptions) -> PublishOptions:
     return options
 
 
-def read_in_this_thread(
+def read_in_this_thread[T](
     method: str, name: str, payloads: Iterable[T], key_of: Callable[[T], str | int | UUID | None] | None
 ) -> tuple[list[T], Callable[[T], str | None] | None]:
     """Return the payloads as a list, and a replacement for `key_of` that gives their keys in order.
@@ -65,7 +62,7 @@ def read_in_this_thread(
     return payload_list, partial(next, iter([key_of(payload) for payload in payload_list]))
 
 
-class SyncPublisher(Generic[T]):
+class SyncPublisher[T]:
     """A `Publisher` for a `def` handler: ``receipts: Annotated[SyncPublisher[Receipt], "receipts"]``.
 
     Its methods block the calling thread until the broker has answered. Do not call them in the thread of the event
@@ -124,9 +121,11 @@ class SyncPublisher(Generic[T]):
         return placed
 
     @overload
-    def request(self, payload: T, reply: type[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]) -> R: ...
+    def request[R](
+        self, payload: T, reply: type[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]
+    ) -> R: ...
     @overload
-    def request(
+    def request[R](
         self, payload: T, reply: TypeForm[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]
     ) -> R: ...
     def request(self, payload: T, reply: object, *, timeout: float = 30.0, **options: Unpack[PublishOptions]) -> object:

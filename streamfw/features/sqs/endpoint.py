@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import msgspec
 from starlette.types import Receive, Scope, Send
@@ -30,7 +30,6 @@ from .signatures import Signature
 
 log = logging.getLogger("streamfw.sqs")
 
-RequestT = TypeVar("RequestT")
 Operation: TypeAlias = Callable[[Call, bytes], Awaitable[object]]
 
 MAX_REQUEST_BYTES: Final = 7 * MIB  # JSON may need six bytes for one byte of a message
@@ -44,7 +43,7 @@ _OLD_CLIENT_ERROR: Final = SqsError(
 )
 
 
-def _operation(
+def _operation[RequestT](
     handler: Callable[[Call, RequestT], Awaitable[object]], shape: type[RequestT]
 ) -> tuple[bytes, Operation]:
     """Return an operation's ``X-Amz-Target``, which is derived from its handler's name, and a function that runs it."""

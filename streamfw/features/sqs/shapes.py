@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TypeVar
 
 import msgspec
 
 from .errors import SqsError, missing_parameter
 
-RequestT = TypeVar("RequestT")
 _MAX_JSON_VALUES = 20_000  # of one request; the fullest batch has under 1,000
 
 
@@ -160,7 +158,7 @@ def _without_nulls(pairs: list[tuple[str, object]]) -> dict[str, object]:
     return {name: value for name, value in pairs if value is not None}
 
 
-def decode(body: bytes, shape: type[RequestT]) -> RequestT:
+def decode[RequestT](body: bytes, shape: type[RequestT]) -> RequestT:
     """Return a request, or raise `SqsError`."""
     if len(body) > _MAX_JSON_VALUES and _has_too_many_values(body):
         raise SqsError("SerializationException", f"The request has more than {_MAX_JSON_VALUES} JSON values.")

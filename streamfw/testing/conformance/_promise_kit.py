@@ -15,7 +15,7 @@ from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanag
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 from uuid import uuid4
 
 import pytest
@@ -31,7 +31,6 @@ from ._ledger import Ledger
 from ._processes import Launcher, Process, Servable, launcher
 from ._service import ProcessPlan, Service, Workspace
 
-TestT = TypeVar("TestT", bound=Callable[..., object])
 _LAUNCHER = pytest.StashKey[Launcher]()
 
 
@@ -47,7 +46,7 @@ class Check:
     promise: str | None
     kills: bool = False
 
-    def __call__(self, test: TestT) -> TestT:
+    def __call__[TestT: Callable[..., object]](self, test: TestT) -> TestT:
         assert self.promise is None or self.promise in PROMISES
         vars(test)["check"] = self  # the fixture `cell` reads it
         return test

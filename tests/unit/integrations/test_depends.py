@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from contextvars import ContextVar
 from logging import Logger
 from pathlib import Path
-from typing import Annotated, Any, Generic, TypeVar
+from typing import Annotated, Any
 
 import fastapi
 import faststream
@@ -26,8 +26,6 @@ from streamfw import Ack, App, Batch, Drop, Header, Message, Publisher, Router, 
 from streamfw.asyncapi.document import document_of
 from streamfw.errors import Unsupported
 from streamfw.testing import TestApp
-
-T = TypeVar("T")
 
 
 class Order(BaseModel):
@@ -143,7 +141,7 @@ async def test_defaults_are_made_for_each_message() -> None:
 async def test_generic_and_inherited_classes_are_providers() -> None:
     """taskiq-python/taskiq#122, fastapi/fastapi#446."""
 
-    class Repository(Generic[T]):
+    class Repository[T]:
         def __init__(self, link: Annotated[str, Depends(lambda: "db")]) -> None:
             self.link = link
 

@@ -11,7 +11,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Annotated, ParamSpec
+from typing import Annotated
 
 import pytest
 
@@ -21,13 +21,11 @@ from streamfw.testing import NotSettled, TestApp
 from streamfw.testing._clock import SLACK_SECONDS, VirtualClock
 from tests.helpers import PATIENCE, eventually
 
-P = ParamSpec("P")
-
 HOUR = 3600.0
 """Seconds. Real time flows between two advances, so what tests do with the clock is in hours: they do not take one."""
 
 
-def on_asyncio(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
+def on_asyncio[**P](test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
     """Run an async test on a loop of asyncio's own."""
 
     @functools.wraps(test)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from copy import copy
-from typing import TypeVar
 
 import msgspec
 
@@ -21,8 +20,6 @@ from streamfw.vocabulary.declaration import Declaration, declarations
 from streamfw.vocabulary.handler_queue import FindQueue
 from streamfw.vocabulary.handler_types import AnyHandler
 from streamfw.vocabulary.schedule import Schedule
-
-T = TypeVar("T")
 
 
 class HandlerTargets:
@@ -98,7 +95,7 @@ class HandlerTargets:
             return declaration
         return msgspec.structs.replace(declaration, publishes=self.resolve(declaration, declaration.publishes))
 
-    def resolve(self, declaration: Declaration, target: T) -> T | Publisher[object]:
+    def resolve[T](self, declaration: Declaration, target: T) -> T | Publisher[object]:
         """Return a new `Publisher` if a subscriber's target names a handler, and otherwise the target itself."""
         given: object = target
         handler: object = given._handler if isinstance(given, Publisher) else given

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from streamfw.app.sandbox import current_sandbox
 from streamfw.broker import Connection, Subscription
@@ -29,7 +29,6 @@ from streamfw.jobs.records import JobRecord
 from streamfw.util.sync_bridge import await_with_loop, run_in_this_thread
 from streamfw.util.task_names import is_task_queue
 
-T = TypeVar("T")
 _TIMEOUT_SECONDS: Final = 25.0  # less than gunicorn gives a request
 STATE_LABELS: Final = {
     "waiting": "Ready",
@@ -56,7 +55,7 @@ def task_queues() -> tuple[str, ...]:
     return tuple(filter(is_task_queue, client()[1].names))
 
 
-def run_on_store(work: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
+def run_on_store[T](work: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
     """Call `work` with a connection to the database of the tasks, and return its result.
 
     The connection lasts only that long, so that a web process keeps no thread and may fork. Raises `BrokerError` and
