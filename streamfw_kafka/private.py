@@ -2,41 +2,27 @@
 
 There is one `PrivateParts` for each feature, so that a missing name only stops the feature that needs it. Its arguments
 are the library, a version that is known to work, what is lost without the names, and a mapping from ``module`` or
-``module:Class`` to the required names, separated by spaces. Where there are two spellings (``a|b``), the second is that
-of aiokafka 0.12.
+``module:Class`` to the required names, separated by spaces.
 """
-
-from aiokafka.protocol import api
 
 from streamfw.brokerkit.private import PrivateParts
 
 _WORKING_VERSION = "0.15.0"
-
-if hasattr(api, "RequestStruct"):  # newer than aiokafka 0.12
-    _NAMES_FOR_SENDING = {
-        "aiokafka.protocol.produce:ProduceRequest": "_topics",
-    }
-    _NAMES_FOR_REQUESTS = {
-        "aiokafka.protocol.group:JoinGroupRequest": "_group_protocols",
-    }
-else:  # aiokafka 0.12
-    _NAMES_FOR_SENDING = {"aiokafka.conn:VersionInfo": "_versions"}
-    _NAMES_FOR_REQUESTS = {"aiokafka:AIOKafkaClient": "_api_version"}
 
 CONNECTING = PrivateParts(
     "aiokafka",
     _WORKING_VERSION,
     "streamfw cannot connect to Kafka or publish",
     {
-        **_NAMES_FOR_SENDING,
+        "aiokafka.protocol.produce:ProduceRequest": "_topics",
         "aiokafka.conn:AIOKafkaConnection": "_closed_fut _last_action _loop _reader _request_timeout _requests "
-        "_send_sasl_token _versions|_version_info _writer connected",
+        "_send_sasl_token _versions _writer connected",
         "aiokafka.record.default_records": "_DefaultRecordBatchBuilderPy",
     },
 )
 
 _CLIENT_NAMES = {
-    **_NAMES_FOR_REQUESTS,
+    "aiokafka.protocol.group:JoinGroupRequest": "_group_protocols",
     "aiokafka.client:AIOKafkaClient": "_conns _get_conn _md_synchronizer _metadata_update "
     "_on_connection_closed _request_timeout_ms _sync_task add_topic bootstrap cluster force_metadata_update send",
 }

@@ -18,10 +18,10 @@ from typing import ClassVar, Final
 
 from aiokafka.errors import ClusterAuthorizationFailedError, IncompatibleBrokerVersion, SecurityDisabled
 from aiokafka.protocol.admin import DescribeAclsRequest_v1
+from aiokafka.protocol.api import Request
 
 from streamfw.errors import BrokerRefused
 from streamfw_kafka.protocol.nodes import Nodes
-from streamfw_kafka.protocol.requests import Request
 
 log = logging.getLogger("streamfw.kafka")
 

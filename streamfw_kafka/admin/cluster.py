@@ -21,7 +21,18 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 from aiokafka.errors import KafkaError, LeaderNotAvailableError
+from aiokafka.protocol.admin import (
+    CreateTopicsRequest,
+    DeleteRecordsRequest,
+    DescribeConfigsRequest,
+    DescribeGroupsRequest,
+    ListGroupsRequest,
+)
+from aiokafka.protocol.commit import OffsetCommitRequest, OffsetFetchRequest
+from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.group import MemberAssignment
+from aiokafka.protocol.metadata import MetadataRequest
+from aiokafka.protocol.offset import OffsetRequest
 from aiokafka.structs import TopicPartition
 
 from streamfw.contracts.broadcasts import is_broadcast
@@ -30,18 +41,6 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw_kafka.errors import response_error, translate_error
 from streamfw_kafka.protocol.link import LinkConnector
 from streamfw_kafka.protocol.nodes import Nodes, by_topic
-from streamfw_kafka.protocol.requests import (
-    CreateTopicsRequest,
-    DeleteRecordsRequest,
-    DescribeConfigsRequest,
-    DescribeGroupsRequest,
-    FindCoordinatorRequest,
-    ListGroupsRequest,
-    MetadataRequest,
-    OffsetCommitRequest,
-    OffsetFetchRequest,
-    OffsetRequest,
-)
 from streamfw_kafka.settings import Settings, is_legal_name
 
 from .access import AccessProbe

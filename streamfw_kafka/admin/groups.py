@@ -17,7 +17,8 @@ from typing import ClassVar, Final
 
 import msgspec
 from aiokafka.errors import BrokerResponseError, GroupIdNotFound, NonEmptyGroup, UnknownMemberIdError
-from aiokafka.protocol.api import Response
+from aiokafka.protocol.admin import DeleteGroupsRequest
+from aiokafka.protocol.api import Request, RequestStruct, Response
 from aiokafka.protocol.types import Array, Int16, Int32, Schema, String
 from aiokafka.structs import TopicPartition
 
@@ -25,7 +26,6 @@ from streamfw.broker import Position
 from streamfw.errors import BrokerError, BrokerRefused, Unsupported
 from streamfw_kafka.errors import response_error
 from streamfw_kafka.protocol.nodes import by_topic
-from streamfw_kafka.protocol.requests import DeleteGroupsRequest, Request, RequestStruct
 
 from .cluster import Cluster, MissingTopic, topic_name_mistake
 from .mirrors import MIRROR_SUFFIX, mirrors_in_use, read_mirrors_or_warn, retire_mirrors

@@ -9,7 +9,7 @@ from __future__ import annotations
 from zlib import crc32
 
 from aiokafka.errors import IncompatibleBrokerVersion
-from aiokafka.protocol.api import Response
+from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.types import (
     Boolean,
     CompactArray,
@@ -18,20 +18,18 @@ from aiokafka.protocol.types import (
     Int32,
     Int64,
     Schema,
-    TaggedFields,
     UnsignedVarInt32,
 )
 
 from streamfw.errors import BrokerError
 from streamfw_kafka.errors import response_error
+from streamfw_kafka.protocol.flexible import TAGS, FlexibleRequestStruct
 from streamfw_kafka.protocol.nodes import Nodes
-from streamfw_kafka.protocol.requests import Request, RequestStruct
 
 from .cluster import Cluster
 
 _STRING = CompactString("utf-8")
 _ID_FIELDS = (("high", Int64), ("low", Int64))  # a UUID, as two 64-bit numbers
-_TAGS = ("tags", TaggedFields)
 
 
 class _MetadataResponse(Response):  # type: ignore[misc]
@@ -41,7 +39,7 @@ class _MetadataResponse(Response):  # type: ignore[misc]
     API_VERSION = 10
     SCHEMA = Schema(
         ("throttle_time_ms", Int32),
-        ("brokers", CompactArray(("node_id", Int32), ("host", _STRING), ("port", Int32), ("rack", _STRING), _TAGS)),
+        ("brokers", CompactArray(("node_id", Int32), ("host", _STRING), ("port", Int32), ("rack", _STRING), TAGS)),
         ("cluster_id", _STRING),
         ("controller_id", Int32),
         ("topics", UnsignedVarInt32),  # only the array's length; the fields of its first element follow
@@ -51,17 +49,16 @@ class _MetadataResponse(Response):  # type: ignore[misc]
     )
 
 
-class _MetadataRequestStruct(RequestStruct):  # type: ignore[misc]
+class _MetadataRequestStruct(FlexibleRequestStruct):
     API_KEY = 3
     API_VERSION = 10
     RESPONSE_TYPE = _MetadataResponse
-    FLEXIBLE_VERSION = True
     SCHEMA = Schema(
-        ("topics", CompactArray(*_ID_FIELDS, ("name", _STRING), _TAGS)),
+        ("topics", CompactArray(*_ID_FIELDS, ("name", _STRING), TAGS)),
         ("allow_auto_topic_creation", Boolean),
         ("include_cluster_authorized_operations", Boolean),
         ("include_topic_authorized_operations", Boolean),
-        _TAGS,
+        TAGS,
     )
 
 
@@ -73,7 +70,7 @@ class _TopicIdRequest(Request[_MetadataRequestStruct]):  # type: ignore[misc]
 
     def build(self, request_struct_class: type[_MetadataRequestStruct]) -> _MetadataRequestStruct:
         # One topic, asked for by its name with the id 0. The three flags are off, and there are no tagged fields.
-        return request_struct_class([(0, 0, self._topic, {})], False, False, False, {})
+        return request_struct_class([(0, 0, self._topic, None)], False, False, False, None)
 
 
 NO_ID = "0:0"

@@ -15,6 +15,7 @@ from typing import Any, Final
 from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.cluster import ClusterMetadata
 from aiokafka.errors import StaleMetadata
+from aiokafka.protocol.metadata import MetadataRequest
 
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError
@@ -24,7 +25,6 @@ from .fetch_buffers import separate_formats
 from .link import Link
 from .log_filter import limit_logging
 from .nodes import Nodes
-from .requests import MetadataRequest, adapt
 
 log = logging.getLogger("streamfw.kafka")
 
@@ -42,7 +42,6 @@ def use_links(client: AIOKafkaClient, nodes: Nodes) -> None:
 
     Its start then raises a `BrokerError` with the reason, where aiokafka says "unable to bootstrap".
     """
-    adapt(client)  # for aiokafka 0.12
     separate_formats(client)  # for fetches with mixed message formats
     limit_logging(client)
     network = _ClientNetwork(client, nodes)

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from aiokafka import TopicPartition
 from aiokafka.errors import UnknownTopicOrPartitionError
-from aiokafka.protocol.api import Response
+from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.types import (
     Boolean,
     CompactArray,
@@ -24,14 +24,13 @@ from aiokafka.protocol.types import (
     Int32,
     Int64,
     Schema,
-    TaggedFields,
 )
 
 from streamfw_kafka.errors import response_error
 
+from .flexible import TAGS, FlexibleRequestStruct
 from .leader_epochs import NO_EPOCH, with_epoch
 from .nodes import by_topic
-from .requests import Request, RequestStruct
 
 UNSTABLE_OFFSET_COMMIT: Final = 88  # an error code
 UNSTABLE_RETRY_SECONDS: Final = 0.01
@@ -39,7 +38,6 @@ UNSTABLE_RETRY_SECONDS: Final = 0.01
 
 _FIRST_VERSION_WITH_EPOCHS: Final = 5
 _STRING: Final = CompactString("utf-8")
-_TAGS: Final = ("tags", TaggedFields)
 
 
 class _OffsetFetchResponse(Response):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
@@ -59,27 +57,26 @@ class _OffsetFetchResponse(Response):  # type: ignore[misc, unused-ignore]  # no
                         ("leader_epoch", Int32),
                         ("metadata", _STRING),
                         ("error_code", Int16),
-                        _TAGS,
+                        TAGS,
                     ),
                 ),
-                _TAGS,
+                TAGS,
             ),
         ),
         ("error_code", Int16),
-        _TAGS,
+        TAGS,
     )
 
 
-class _OffsetFetchStruct(RequestStruct):  # type: ignore[misc, unused-ignore]
+class _OffsetFetchStruct(FlexibleRequestStruct):
     API_KEY = 9
     API_VERSION = 7
-    FLEXIBLE_VERSION = True
     RESPONSE_TYPE = _OffsetFetchResponse
     SCHEMA = Schema(
         ("group", _STRING),
-        ("topics", CompactArray(("name", _STRING), ("partitions", CompactArray(Int32)), _TAGS)),
+        ("topics", CompactArray(("name", _STRING), ("partitions", CompactArray(Int32)), TAGS)),
         ("require_stable", Boolean),
-        _TAGS,
+        TAGS,
     )
 
 
@@ -94,11 +91,8 @@ class StableOffsetFetchRequest(Request[_OffsetFetchStruct]):  # type: ignore[mis
         self._topics = by_topic((tp, tp.partition) for tp in partitions)
 
     def build(self, request_struct_class: type[_OffsetFetchStruct]) -> _OffsetFetchStruct:
-        topics: list[tuple[str, list[int], dict[int, bytes]]] = [
-            (name, partitions, {})
-            for name, partitions in self._topics  # ``{}``: no tagged fields
-        ]
-        return request_struct_class(self._group, topics, self._stable, {})
+        topics = [(name, partitions, None) for name, partitions in self._topics]
+        return request_struct_class(self._group, topics, self._stable, None)
 
 
 def parse_offsets(response: Any, *, skip_unknown_topics: bool) -> dict[TopicPartition, tuple[int, str]] | None:

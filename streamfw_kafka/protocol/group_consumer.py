@@ -25,6 +25,8 @@ from aiokafka.coordinator.assignors.roundrobin import RoundRobinPartitionAssigno
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment
 from aiokafka.errors import GroupCoordinatorNotAvailableError, KafkaError, NotCoordinatorForGroupError
+from aiokafka.protocol.commit import OffsetFetchRequest
+from aiokafka.protocol.group import LeaveGroupRequest
 from aiokafka.structs import OffsetAndMetadata
 
 from .assignor import RetryAwareAssignor
@@ -32,7 +34,6 @@ from .client_patches import longest_throttle
 from .committed_offsets import UNSTABLE_RETRY_SECONDS, StableOffsetFetchRequest, parse_offsets
 from .fetch_buffers import FetchBuffers, RecordConverter
 from .nodes import by_topic
-from .requests import LeaveGroupRequest, OffsetFetchRequest, protocols_of
 
 log = logging.getLogger("streamfw.kafka")
 
@@ -117,7 +118,7 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
             if request.API_KEY == _JOIN_GROUP_API_KEY:
                 topics = self._subscription.topics
                 offered = [(name, assignor.metadata(topics).encode()) for name, assignor in others.items()]
-                protocols_of(request).extend(offered)
+                request._group_protocols = [*request._group_protocols, *offered]
             return send(request)
 
         coordinator._send_req = send_with_all

@@ -27,14 +27,14 @@ from typing import Any, Final, TypeAlias
 
 from aiokafka import TopicPartition
 from aiokafka.errors import IncompatibleBrokerVersion, OffsetOutOfRangeError
-from aiokafka.protocol.api import Response
+from aiokafka.protocol.api import Request, RequestStruct, Response
+from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.types import Array, Int16, Int32, Int64, Schema, String
 
 from streamfw.errors import BrokerRefused
 from streamfw_kafka.errors import response_error
 
 from .nodes import by_topic
-from .requests import FetchRequest, Request, RequestStruct
 
 log = logging.getLogger("streamfw.kafka")
 

@@ -24,7 +24,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from aiokafka.conn import CloseReason
+from aiokafka.conn import AIOKafkaConnection, CloseReason
+from aiokafka.protocol.produce import ProduceRequest
 
 from streamfw.brokerkit.keepalive import keep_alive
 from streamfw.brokerkit.secrets import SecretUnavailable, current_tls
@@ -32,7 +33,6 @@ from streamfw.brokerkit.trouble import Trouble
 from streamfw_kafka.errors import DRIVER_ERRORS, LoginFailed, describe_refusal
 from streamfw_kafka.settings import Settings
 
-from .requests import Connection, ProduceRequest
 from .sasl import log_in
 
 log = logging.getLogger("streamfw.kafka")
@@ -125,7 +125,7 @@ class LinkConnector:
             log.warning("Kafka: %s; waiting", describe_throttle(seconds))
 
 
-class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
+class Link(AIOKafkaConnection):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
     """A connection of aiokafka with our login, throttling, timeouts and splitting.
 
     Created by `LinkConnector.connect`.

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeAlias
 
 from aiokafka.conn import CloseReason, collect_hosts
 from aiokafka.errors import KafkaConnectionError, StaleMetadata
+from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.structs import TopicPartition
 
 from streamfw.contracts.supervisor import Supervisor
@@ -26,7 +27,6 @@ from streamfw_kafka.errors import DRIVER_ERRORS, translate_error
 from streamfw_kafka.settings import Settings
 
 from .link import Link, LinkConnector, describe_throttle
-from .requests import MetadataRequest
 
 ConnectionKey: TypeAlias = "tuple[int, str]"  # the node's number and the purpose
 Address: TypeAlias = "tuple[str, int]"

@@ -12,11 +12,10 @@ from typing import Any, Final
 
 from aiokafka.conn import ScramAuthenticator
 from aiokafka.errors import SaslAuthenticationFailed
+from aiokafka.protocol.admin import SaslAuthenticateRequest, SaslHandShakeRequest
 
 from streamfw_kafka.errors import response_error
 from streamfw_kafka.settings import Settings
-
-from .requests import SaslAuthenticateRequest, SaslHandShakeRequest
 
 _SASL_AUTHENTICATE_API_KEY: Final = 36
 

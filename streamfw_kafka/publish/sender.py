@@ -37,6 +37,8 @@ from functools import partial
 from typing import Any, Final
 
 from aiokafka.errors import ClusterAuthorizationFailedError, TopicAuthorizationFailedError
+from aiokafka.protocol.produce import ProduceRequest
+from aiokafka.protocol.transaction import InitProducerIdRequest
 from aiokafka.record import default_records
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
@@ -55,7 +57,6 @@ from streamfw_kafka.errors import DRIVER_ERRORS, concerns_message, response_erro
 from streamfw_kafka.protocol.link import describe_throttle
 from streamfw_kafka.protocol.nodes import Nodes
 from streamfw_kafka.protocol.records import KEY_HASHES, Pairs, encode_key_and_headers, value_of
-from streamfw_kafka.protocol.requests import InitProducerIdRequest, ProduceRequest
 from streamfw_kafka.settings import Compression, Settings
 
 from .batches import PendingMessage, ProducerIdentity, RecordBatch, SendQueue, TargetTopic

@@ -29,6 +29,7 @@ from aiokafka.errors import (
     OffsetOutOfRangeError,
     UnsupportedCodecError,
 )
+from aiokafka.protocol.fetch import FetchRequest
 
 from streamfw.contracts.logs import OFFSET_BITS, OFFSET_MASK
 from streamfw.errors import BrokerUnavailable
@@ -36,7 +37,6 @@ from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.errors import response_error, translate_error
 from streamfw_kafka.protocol.fetch_buffers import UnpackBudget, cut_at_format_change, readable_batches
 from streamfw_kafka.protocol.leader_epochs import NO_EPOCH, first_lost_offsets, last_batch
-from streamfw_kafka.protocol.requests import FetchRequest
 from streamfw_kafka.protocol.undecodable_headers import tolerate_undecodable_headers
 from streamfw_kafka.protocol.unpacking import PackedBatch, unpack_limit
 

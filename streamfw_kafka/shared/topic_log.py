@@ -27,6 +27,7 @@ from typing import Final
 
 from aiokafka import TopicPartition
 from aiokafka.errors import GroupAuthorizationFailedError, InvalidCommitOffsetSizeError, OffsetMetadataTooLargeError
+from aiokafka.protocol.metadata import MetadataRequest
 
 from streamfw.broker import Position
 from streamfw.brokerkit.leases.rows import Claim
@@ -57,7 +58,6 @@ from streamfw_kafka.protocol import leader_epochs
 from streamfw_kafka.protocol.finished_offsets import MAX_MAPPED_OFFSETS, TEXT_LENGTH_LIMITS, offsets_within
 from streamfw_kafka.protocol.link import LinkConnector
 from streamfw_kafka.protocol.records import MESSAGE_ID, key_of, message_id_in, visible_headers
-from streamfw_kafka.protocol.requests import MetadataRequest
 from streamfw_kafka.protocol.unpacking import PackedBatch, packed_dead_letter
 from streamfw_kafka.topic import Topic
 

@@ -11,15 +11,9 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from aiokafka.client import AIOKafkaClient
 from aiokafka.errors import KafkaError, for_code
-from aiokafka.protocol import api, metadata
+from aiokafka.protocol import metadata
 
 __all__ = ["coordinator", "create_topic", "delete_topic", "exercise", "known_to", "leader"]
-
-
-def _about(topics: list[str]) -> object:
-    """A request for metadata. aiokafka 0.12 chooses no version by itself."""
-    has_versions = hasattr(api, "RequestStruct")
-    return metadata.MetadataRequest(topics) if has_versions else metadata.MetadataRequest_v4(topics, True)
 
 
 async def known_to(address: str, node: int, cluster: str) -> set[int]:
@@ -30,7 +24,7 @@ async def known_to(address: str, node: int, cluster: str) -> set[int]:
     client = AIOKafkaClient(bootstrap_servers=address, request_timeout_ms=2_000)
     try:
         await client.bootstrap()
-        answer = (await client.send(node, _about([]))).to_object()
+        answer = (await client.send(node, metadata.MetadataRequest([]))).to_object()
         return {broker["node_id"] for broker in answer["brokers"]} if answer["cluster_id"] == cluster else set()
     except KafkaError:
         return set()
@@ -117,7 +111,7 @@ async def _wait_for_leaders(client: AIOKafkaClient, node: int, topic: str, parti
 
 async def _leaders(client: AIOKafkaClient, node: int, topic: str) -> dict[int, int]:
     """Who leads which partition, as far as this node knows."""
-    response = await client.send(node, _about([topic]))
+    response = await client.send(node, metadata.MetadataRequest([topic]))
     return {
         each["partition"]: each["leader"]
         for known in response.to_object()["topics"]

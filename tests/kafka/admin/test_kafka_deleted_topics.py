@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 from aiokafka import TopicPartition
+from aiokafka.protocol.offset import OffsetRequest
 
 from streamfw_kafka.admin import queues
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic
 from streamfw_kafka.admin.group_status import read_status
-from streamfw_kafka.protocol.requests import OffsetRequest
 from tests.kafka.kafka_apps import filled
 from tests.kafka.kafka_kit import desk, new_name
 from tests.services.kafka import Kafka

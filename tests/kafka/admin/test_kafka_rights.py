@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from aiokafka import TopicPartition
 from aiokafka.protocol.admin import CreateAclsRequest_v1, DescribeAclsRequest_v1
+from aiokafka.protocol.api import Request
 
 from streamfw import Retry, subscriber
 from streamfw.broker import Subscription
@@ -22,7 +23,6 @@ from streamfw.errors import BrokerRefused, NotPutBack
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.admin.group_status import SELECTIVE_WORD
 from streamfw_kafka.connection import KafkaConnection
-from streamfw_kafka.protocol.requests import Request
 from tests.commands.cli_kit import commands_on
 from tests.helpers import eventually
 from tests.kafka.admin.test_kafka_deadletters import bury, connected

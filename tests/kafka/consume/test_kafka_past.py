@@ -8,7 +8,9 @@ from contextlib import AsyncExitStack
 
 import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
+from aiokafka.protocol.api import Request, RequestStruct
 from aiokafka.protocol.commit import OffsetCommitResponse_v3
+from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.types import Array, Int32, Int64, Schema, String
 from aiokafka.record.legacy_records import LegacyRecordBatchBuilder
 from aiokafka.record.memory_records import MemoryRecords
@@ -22,7 +24,6 @@ from streamfw_kafka.protocol.attempts import AttemptNotes
 from streamfw_kafka.protocol.finished_offsets import finished_in
 from streamfw_kafka.protocol.link import Link
 from streamfw_kafka.protocol.log_reader import reading
-from streamfw_kafka.protocol.requests import FetchRequest, Request, RequestStruct
 from streamfw_kafka.shared.topic_log import TopicLog
 from streamfw_postgres import PostgresBroker
 from tests.helpers import eventually

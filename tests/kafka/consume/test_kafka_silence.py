@@ -1,11 +1,11 @@
 """A subscriber replaces connections that have gone silent, within `request_timeout`."""
 
 import pytest
+from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.group import HeartbeatRequest_v1, JoinGroupRequest_v5, SyncGroupRequest_v3
 
 from streamfw import subscriber
 from streamfw_kafka import Topic
-from streamfw_kafka.protocol.requests import FetchRequest
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, numbers, source_of
 from tests.kafka.kafka_kit import desk

@@ -16,12 +16,12 @@ from aiokafka.conn import AIOKafkaConnection
 from aiokafka.consumer import fetcher, group_coordinator, subscription_state
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.errors import KafkaError, UnknownMemberIdError
+from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.struct import Struct
 
 from streamfw_kafka.errors import DRIVER_ERRORS
 from streamfw_kafka.protocol.client_patches import use_links
 from streamfw_kafka.protocol.group_consumer import NO_GENERATION, NO_PARTITION, GroupConsumer, fresh_assignor
-from streamfw_kafka.protocol.requests import MetadataRequest
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import fill, filled, topic
 from tests.kafka.kafka_kit import desk, new_name

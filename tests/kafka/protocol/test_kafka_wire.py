@@ -11,6 +11,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.consumer import fetcher
 from aiokafka.errors import CorruptRecordException
+from aiokafka.protocol.produce import ProduceRequest
 from aiokafka.record._crc32c import crc as crc32c
 from aiokafka.record.default_records import DefaultRecordBatchBuilder, _DefaultRecordBatchPy
 from aiokafka.record.memory_records import MemoryRecords
@@ -27,7 +28,6 @@ from streamfw_kafka.protocol.records import (
     value_of,
     visible_headers,
 )
-from streamfw_kafka.protocol.requests import ProduceRequest
 from streamfw_kafka.protocol.undecodable_headers import TolerantRecords, tolerate_undecodable_headers
 from tests.kafka.kafka_kit import Desk, desk, new_name, outgoing, read
 from tests.services.kafka import Kafka

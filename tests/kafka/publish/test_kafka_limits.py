@@ -5,13 +5,12 @@ import random
 
 import confluent_kafka
 import pytest
-from aiokafka.protocol.api import Response
+from aiokafka.protocol.api import Request, RequestStruct, Response
 from aiokafka.protocol.types import Array, Boolean, Float64, Int16, Int32, Schema, String
 
 from streamfw import subscriber
 from streamfw.errors import TooLarge, Unavailable
 from streamfw_kafka.protocol.link import Link
-from streamfw_kafka.protocol.requests import Request, RequestStruct
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, topic
 from tests.kafka.kafka_kit import desk, new_name, read
