@@ -5,9 +5,9 @@ A table is a sequence of entries. Each has a name (a *short string*: one byte of
 and the value. For example, ``{"a": "hi"}`` is the byte 1, ``a``, ``S``, the length 2 in four bytes, and ``hi``. The
 type letters are at https://www.rabbitmq.com/amqp-0-9-1-errata.html, section 3.
 
-Decoding gives the same values as pamqp (the library under aiormq), so a message looks the same whichever of the two has
-decoded it. Encoding differs where pamqp would lose something. Floats have 64 bits, not 32. Names keep their order, and
-names of more than 255 bytes are an error instead of being cut at 128. `bytes` are allowed.
+Unlike in pamqp (the library under aiormq), a value that was read is written again as the same kind of value: a byte
+array is a `bytearray`, and a string that is no UTF-8 is `bytes`. Floats have 64 bits. Names keep their order, and names
+of more than 255 bytes are an error.
 
 The server does not check names, times and nesting. Decoding changes a field that Python cannot represent, so that the
 other fields stay readable: see `decode_with_escapes`, `RawTime` and `_MAX_DEPTH`.
@@ -41,7 +41,7 @@ _LENGTH: Final = struct.Struct(">I")
 _DECIMAL: Final = struct.Struct(">BI")  # the scale (decimal places), and the digits as an integer
 _TIMESTAMP: Final = struct.Struct(">q")
 _DOUBLE: Final = struct.Struct(">d")
-# Integers get the smallest type that holds them, as in pamqp. Each row has the minimum, the maximum, the type letter
+# Integers get the smallest type that holds them. Each row has the minimum, the maximum, the type letter
 # and the layout.
 _INTEGER_TYPES: Final = (
     (-(2**7), 2**7 - 1, b"b", struct.Struct(">b")),

@@ -2,7 +2,7 @@
 
 Most servers do not check whether text in a message is UTF-8, so any publisher can write anything. aiormq decodes the
 properties of every message. If that fails, it ends the connection, and again when the message is redelivered. With this
-reader, only that message is affected. Our own decoder reads its properties (`DamagedHeader`), and an undecodable
+reader, only that message is affected. Our own decoder reads its properties (`ReceivedHeader`), and an undecodable
 exchange or routing key becomes empty.
 """
 
@@ -37,19 +37,22 @@ _ARGUMENT_LAYOUTS: Final[dict[tuple[int, int], tuple[int | None, ...]]] = {
 }
 
 
-class DamagedHeader(ContentHeader):
-    """The header of a message whose properties pamqp cannot decode. `raw` are the received bytes."""
+class ReceivedHeader(ContentHeader):
+    """A content header with the bytes of its properties, `raw`. `properties` is empty if pamqp cannot read them."""
 
-    def __init__(self, body_size: int, raw: bytes) -> None:
-        super().__init__(0, body_size, commands.Basic.Properties())
-        self.raw = raw
+    def __init__(self, payload: bytes, properties: commands.Basic.Properties | None = None) -> None:
+        _, _, body_size = _CONTENT_HEADER.unpack_from(payload)
+        super().__init__(0, body_size, properties)
+        self.raw = payload[_CONTENT_HEADER.size : -1]  # up to the frame's end mark
 
 
 def properties_of(header: ContentHeader) -> Properties:
-    """Return the properties of a message. Raises `ValueError` if they are malformed."""
-    if isinstance(header, DamagedHeader):
-        return _content.decode(header.raw)
-    return _content.from_library(header.properties)
+    """Return the properties of a message. Raises `ValueError` if they are malformed.
+
+    They are decoded from the received bytes, because pamqp's values have lost some types.
+    """
+    assert isinstance(header, ReceivedHeader)
+    return _content.decode(header.raw)
 
 
 class FrameReader:
@@ -78,23 +81,25 @@ class FrameReader:
         if frame_type == _HEADER_FRAME and size > _MORE_FLAGS_OFFSET and payload[_MORE_FLAGS_OFFSET] & 1:
             return len(frame_header) + len(payload), channel, _salvage_frame(frame_type, payload)
         try:
-            return pamqp.frame.unmarshal(frame_header + payload)
+            _, _, frame = pamqp.frame.unmarshal(frame_header + payload)
         except _DECODING_ERRORS as error:
             frame = _salvage_frame(frame_type, payload)
             if frame is None:
                 raise AMQPConnectionError(f"a malformed frame: {error!r}") from error
-            return len(frame_header) + len(payload), channel, frame
+        else:
+            if isinstance(frame, ContentHeader):
+                frame = ReceivedHeader(payload, frame.properties)
+        return len(frame_header) + len(payload), channel, frame
 
 
 def _salvage_frame(frame_type: int, payload: bytes) -> Any:
     """Return a usable replacement for a frame that pamqp cannot decode, or None. `payload` includes the end mark.
 
-    A content header becomes a `DamagedHeader`. A method in `_ARGUMENT_LAYOUTS` is decoded again without its invalid
+    A content header becomes a `ReceivedHeader`. A method in `_ARGUMENT_LAYOUTS` is decoded again without its invalid
     text.
     """
     if frame_type == _HEADER_FRAME and len(payload) > _CONTENT_HEADER.size:
-        # Index 2 is the size of the body. The properties follow it, up to the end mark.
-        return DamagedHeader(_CONTENT_HEADER.unpack_from(payload)[2], payload[_CONTENT_HEADER.size : -1])
+        return ReceivedHeader(payload)
     layout = (
         _ARGUMENT_LAYOUTS.get(_METHOD_ID.unpack_from(payload))
         if frame_type == _METHOD_FRAME and len(payload) > _METHOD_ID.size

@@ -12,12 +12,11 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Final, Protocol, TypeAlias, cast
+from typing import Any, Final, TypeAlias
 
 from . import field_tables as _tables
-from .channel import FieldValue, Properties
+from .channel import Properties
 
 # Flag, name and type code: "s" short string, "o" octet, "T" timestamp, "F" table.
 _PROPERTY_FIELDS: Final = (
@@ -184,41 +183,3 @@ def _encode_timestamp(value: float) -> bytes:
         return _INT64.pack(int(value))
     except struct.error, OverflowError, ValueError:
         raise ValueError(f"timestamp={value!r} is not a number of seconds since 1970") from None
-
-
-class LibraryProperties(Protocol):
-    """pamqp's properties, as far as we read them."""
-
-    headers: Any
-    timestamp: Any
-
-
-# The properties that pamqp decodes to the same values as we do: short strings and octets.
-_UNCONVERTED_NAMES: Final = tuple(name for _, name, type_code in _PROPERTY_FIELDS if type_code in "so")
-
-
-def _with_unsigned_decimals(value: FieldValue) -> FieldValue:
-    """Return a value from pamqp with its decimals read as unsigned.
-
-    pamqp reads a decimal's 32 bits with a sign. Our decoder does not, and our encoder refuses a negative decimal.
-    """
-    if isinstance(value, Decimal) and value < 0:
-        # Adds 2**32 to the digits, at the same scale.
-        return value + Decimal(2**32).scaleb(cast("int", value.as_tuple().exponent))
-    if isinstance(value, dict):
-        return {name: _with_unsigned_decimals(inner) for name, inner in value.items()}
-    if isinstance(value, list):
-        return [_with_unsigned_decimals(inner) for inner in value]
-    return value
-
-
-def from_library(library_properties: object) -> Properties:
-    """Convert properties that pamqp has decoded."""
-    typed = cast("LibraryProperties", library_properties)
-    headers = {name: _with_unsigned_decimals(value) for name, value in (typed.headers or {}).items()}
-    headers.pop(_tables.SEQUENCE_HEADER, None)
-    timestamp = typed.timestamp
-    properties = Properties(raw_headers=headers or None, timestamp=None if timestamp is None else timestamp.timestamp())
-    for name in _UNCONVERTED_NAMES:
-        setattr(properties, name, getattr(library_properties, name))
-    return properties

@@ -15,7 +15,8 @@ from pamqp.body import ContentBody
 from pamqp.header import ContentHeader
 from pamqp.heartbeat import Heartbeat
 
-from streamfw_rabbit.amqp.frame_reader import DamagedHeader, FrameReader, properties_of
+from streamfw_rabbit.amqp.frame_reader import FrameReader, ReceivedHeader, properties_of
+from streamfw_rabbit.amqp.properties import encode
 
 DELIVER = commands.Basic.Deliver("tag", 7, True, "events", "user.created")
 GET = commands.Basic.GetOk(8, False, "events", "user.created", 3)
@@ -45,7 +46,7 @@ def marshalled(frame: object, channel: int = 3) -> bytes:
 
 
 def shown(frame: object) -> object:
-    return [type(frame), marshalled(frame)]
+    return [frame.name, marshalled(frame)]
 
 
 async def test_it_reads_what_the_library_reads() -> None:
@@ -88,7 +89,7 @@ def damaged(good: bytes, bad: bytes) -> FrameReader:
 async def test_properties_that_are_no_text_are_escaped(good: bytes, bad: bytes, read: object) -> None:
     reader = damaged(good, bad)
     _, channel, header = await anext(reader)
-    assert isinstance(header, DamagedHeader)
+    assert isinstance(header, ReceivedHeader)
     assert (channel, header.body_size) == (3, 4)
     assert (properties_of(header).message_id, properties_of(header).headers) == read
     assert type((await anext(reader))[2]) is ContentBody
@@ -112,3 +113,11 @@ async def test_a_time_that_no_calendar_has_costs_nothing_else() -> None:
 async def test_a_frame_of_no_use_ends_the_connection(data: bytes) -> None:
     with pytest.raises(AMQPConnectionError, match="malformed frame"):
         await anext(FrameReader(fed(data)))
+
+
+async def test_headers_keep_their_types_for_a_requeue() -> None:
+    """pamqp 6 reads a byte array and a string that is no UTF-8 as the same type."""
+    properties = commands.Basic.Properties(headers={"array": bytearray(b"\xff"), "string": "?"})
+    data = marshalled(ContentHeader(0, 4, properties)).replace(b"?", b"\xff")
+    _, _, header = await anext(FrameReader(fed(data)))
+    assert encode(properties_of(header)) == properties.marshal().replace(b"?", b"\xff")

@@ -101,8 +101,16 @@ def event_of(method: Any, header: ContentHeader, body: bytes) -> Event:
         returned = Returned(method.reply_code or 0, method.reply_text or "")
         return "return", returned, sequence if isinstance(sequence, int) else None
     fields = {name: getattr(method, name) for name in ("consumer_tag", "redelivered", "exchange", "routing_key")}
-    delivery = SimpleNamespace(tag=method.delivery_tag, body=body, properties=properties_of(header), **fields)
+    delivery = SimpleNamespace(tag=method.delivery_tag, body=body, properties=from_library(header.properties), **fields)
     return seen(cast("RawDelivery", delivery))
+
+
+def from_library(properties: amqp.Basic.Properties) -> Properties:
+    """The values that pamqp has decoded."""
+    values = {name: getattr(properties, name) for name in Properties.__struct_fields__ if hasattr(properties, name)}
+    headers = {name: value for name, value in (properties.headers or {}).items() if name != SEQUENCE_HEADER}
+    values["timestamp"] = properties.timestamp and properties.timestamp.timestamp()
+    return Properties(raw_headers=headers or None, **values)
 
 
 def shown(channel: int, frame: Any) -> str:
@@ -167,10 +175,12 @@ entities = st.from_regex(r"[a-zA-Z0-9_.:-]{0,20}", fullmatch=True)
 timestamps = st.integers(0, 2**32 - 1).map(lambda seconds: datetime.fromtimestamp(seconds, tz=UTC))
 scales = st.integers(0, 6 if pamqp.__version__.startswith("3.") else 9)  # pamqp 3 writes 1E-7 as 0
 decimals = st.builds(lambda number, scale: Decimal(number).scaleb(-scale), st.integers(0, 2**31 - 1), scales)
-plain = st.one_of(
-    st.none(), st.booleans(), st.integers(-(2**63), 2**63 - 1), st.text(max_size=30), timestamps, decimals,
-    st.binary(max_size=20).map(bytearray),
-)  # fmt: skip
+no_integers = st.one_of(
+    st.none(), st.booleans(), st.text(max_size=30), timestamps, decimals, st.binary(max_size=20).map(bytearray)
+)
+plain = no_integers | st.integers(-(2**63), 2**63 - 1)
+# pamqp 6 writes other integers in a wider type than we do.
+written_alike = no_integers | st.integers(-(2**63), -(2**15) - 1) | st.integers(2**16, 2**31 - 1) | st.just(2**63 - 1)
 names = st.text(min_size=1, max_size=30).filter(lambda name: name != SEQUENCE_HEADER)
 
 
@@ -403,7 +413,7 @@ def test_a_table_reads_as_by_the_library(table: dict[str, Any]) -> None:
 
 
 @settings(deadline=None, max_examples=100)
-@given(table=tables(plain))
+@given(table=tables(written_alike))
 def test_a_table_is_written_as_by_the_library(table: dict[str, Any]) -> None:
     ordered = _sorted(table)  # the library sorts, we keep the order
     assert struct.pack(">I", len(_tables.encode_table(ordered))) + _tables.encode_table(ordered) == (
@@ -464,18 +474,18 @@ def test_a_time_beyond_2106_is_milliseconds() -> None:
 
 
 @settings(deadline=None, max_examples=100)
-@given(properties=library_properties(tables(plain)))
+@given(properties=library_properties(tables(written_alike)))
 def test_properties_read_and_are_written_as_by_the_library(properties: amqp.Basic.Properties) -> None:
     properties.headers = _sorted(properties.headers) if properties.headers else None
     data = properties.marshal()
     theirs = ContentHeader()
     theirs.unmarshal(b"\0\x3c\0\0" + b"\0" * 8 + data)
-    ours, wanted = _content.decode(data), _content.from_library(theirs.properties)
+    ours, wanted = _content.decode(data), from_library(theirs.properties)
     assert ours.headers == wanted.headers
     ours.raw_headers = wanted.raw_headers = None
     assert ours == wanted
     assert _content.encode(_content.decode(data)) == data
-    assert _content.encode(_content.from_library(theirs.properties)) == data
+    assert _content.encode(from_library(properties)) == data
 
 
 @settings(deadline=None, max_examples=100)
@@ -581,7 +591,7 @@ def test_a_publish_is_written_as_by_the_library(
     properties.headers = None
     method = amqp.Basic.Publish(exchange=exchange, routing_key=key, mandatory=mandatory)
     expected = b"".join([marshalled(method, channel), *content(channel, body, properties)])
-    encoded = _content.encode(_content.from_library(properties))
+    encoded = _content.encode(from_library(properties))
     try:
         written = _frames.publish_frames(channel, exchange, key, encoded, body, FRAME_MAX, mandatory)
     except DoesNotFit:  # these properties are larger than this small frame
