@@ -40,6 +40,8 @@ demo: .venv/.$(if $(filter kafka%,$(BROKER)),kafka,$(if $(filter amqp%,$(BROKER)
 	$(PY) -m examples.webhooks --broker "$(or $(BROKER),postgres+embedded://.cache/demo)" $(ARGS)
 endif
 
+.venv/.test: tests/releases/libraries.txt
+
 # That file has the version of the NATS server, which is built with Go.
 .venv/.nats-server .venv/.bench: tests/services/nats.py
 

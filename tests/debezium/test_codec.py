@@ -80,7 +80,13 @@ def test_only_digits_that_are_no_base64_show_the_mode_of_the_connector():
 
 
 @pytest.mark.parametrize(
-    "value", [b"1e999999999", b'"1.e999999999"', b'{"scale":999999999,"value":"AQ=="}', b"[" * 100_000]
+    "value",
+    [
+        b"1e999999999",
+        b'"1.e999999999"',
+        b'{"scale":999999999,"value":"AQ=="}',
+        pytest.param(b"[" * 2_000_000, id="deep"),
+    ],
 )
 def test_a_value_that_would_fill_the_memory(value):
     with pytest.raises(ValueError, match=r"range of Postgres|recursion|nested"):

@@ -36,6 +36,8 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 # Releases have higher lower bounds than today's code, so `make lowest` names another environment for them.
 OLD_PYTHON = os.environ.get("TEST_RELEASES_PYTHON", sys.executable)
+# The clients whose pinned versions are newer than the releases allow. `scripts/setup` installs those of libraries.txt.
+OLD_LIBRARIES = ROOT / ".venv/release-libraries"
 
 
 def archive_of(commit):
@@ -52,6 +54,8 @@ class Release:
         self.packages.mkdir()
         for package in folder.glob("streamfw*"):
             package.rename(self.packages / package.name)
+        for library in OLD_LIBRARIES.glob("*"):
+            (self.packages / library.name).symlink_to(library)
         shutil.copytree(ROOT / "examples/webhooks/data", folder / "examples/webhooks/data")
 
     def then(self, *arguments, **options):

@@ -9,12 +9,12 @@ import sys
 from collections.abc import Callable, Sequence
 from types import FrameType
 
-from ._homes import AnyService, running
+from ._homes import Service, running
 
 __all__ = ["run_with"]
 
 
-def run_with(
+def run_with[AnyService: Service](
     make: Callable[[], AnyService], url: Callable[[AnyService], str], command: Sequence[str], variable: str
 ) -> int:
     """Start the server that `make` returns, run the command, stop the server; return the command's exit code.

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from streamfw_postgres.embedded.steps import run
 
-from ._homes import AnyService, fail, run_directory, running
+from ._homes import Service, fail, run_directory, running
 from ._rabbit_cluster import OwnCluster, RabbitCluster
 from ._rabbit_control import RabbitServerError
 from ._rabbit_service import Rabbit, RabbitService, closing, external
@@ -109,7 +109,7 @@ class OwnRabbit:
 
 
 @contextmanager
-def _running(service: AnyService) -> Iterator[AnyService]:
+def _running[AnyService: Service](service: AnyService) -> Iterator[AnyService]:
     try:
         with running(service):
             yield service
