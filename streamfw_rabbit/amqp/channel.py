@@ -151,11 +151,14 @@ class Receipts:
     The caller creates the receipts with one slot per message, and passes them to `Channel.publish` with the message's
     index. Each slot of `results` is `OPEN` until it gets a `PublishResult`. Only the first result for an index counts.
     The group is complete when every index has a result. It uses one future per group, not per message.
+
+    Callers that create many receipts can pass the running `loop`, which saves a call.
     """
 
-    __slots__ = ("_waiter", "pending_count", "results")
+    __slots__ = ("_loop", "_waiter", "pending_count", "results")
 
-    def __init__(self, count: int = 1) -> None:
+    def __init__(self, count: int = 1, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        self._loop = loop
         self.results: list[PublishResult] = [OPEN] * count
         self.pending_count = count
         """How many indexes have no result yet."""
@@ -191,7 +194,7 @@ class Receipts:
 
     def new_waiter(self) -> asyncio.Future[None]:
         """Return a future that resolves when all results are there. Only the last returned future counts."""
-        waiter = asyncio.get_running_loop().create_future()
+        waiter = (self._loop or asyncio.get_running_loop()).create_future()
         self._waiter = waiter
         return waiter
 

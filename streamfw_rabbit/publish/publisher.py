@@ -144,7 +144,7 @@ class RabbitPublisher:
         if route is None or (channel := self._channel_if_ready(message, route, started_at)) is None:
             return await self._publish((message,))
 
-        receipts = Receipts(1)
+        receipts = Receipts(1, self._loop)
         try:
             if message.headers is NO_HEADERS and message.key is None and not self._priorities:
                 key = message.name if route.key is None else route.key
@@ -229,7 +229,9 @@ class RabbitPublisher:
     def _start_call(self, count: int) -> tuple[PublishCall, Receipts]:
         """Begin a call for `count` messages, and start its timeout. The caller must end it with `_finish_call`."""
         started_at = self._loop.time()
-        call = PublishCall(Receipts(count), started_at, started_at + self._settings.publish_timeout, int(time.time()))
+        call = PublishCall(
+            Receipts(count, self._loop), started_at, started_at + self._settings.publish_timeout, int(time.time())
+        )
         self.open_calls += 1
         self._confirm_channel.expire_at(call.receipts, call.deadline)
         return call, call.receipts
