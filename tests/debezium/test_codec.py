@@ -89,7 +89,7 @@ def test_only_digits_that_are_no_base64_show_the_mode_of_the_connector():
     ],
 )
 def test_a_value_that_would_fill_the_memory(value):
-    with pytest.raises(ValueError, match=r"range of Postgres|recursion|nested"):
+    with pytest.raises(ValueError, match=r"range of Postgres|RecursionError|nested"):
         DebeziumEnvelope().decoder(dict[str, int])(event("c", after={"v": "?"}).replace(b'"?"', value))
 
 

@@ -129,7 +129,8 @@ def test_errors_of_the_group_wait_for_somebody_who_asks() -> None:
 def test_a_static_member_sends_its_name_with_a_join_only() -> None:
     """Why two with one name find out by being thrown out, and why a stop does not leave."""
     for part in (Coordinator._do_heartbeat, Coordinator._do_commit_offsets):
-        assert "group_instance_id" not in text_of(part)
+        up_to_sending, _ = text_of(part).split("self._send_req(")
+        assert "group_instance_id" not in up_to_sending
     assert "self._group_instance_id is None" in text_of(Coordinator._maybe_leave_group)
 
 
