@@ -3,12 +3,12 @@
 
 PY := .venv/bin/python
 # These numbers suit two cores: workers wait much of their time, most of all in the matrix. They share the servers.
-WORKERS ?= $(if $(filter matrix,$@),10,$(if $(filter test,$@),5,6))
+WORKERS ?= $(if $(filter matrix,$@),10,$(if $(filter test newest-python,$@),5,6))
 # Tests start hundreds of interpreters, and each would compile all sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .NOTPARALLEL:
-.PHONY: demo test test-all test-rest matrix browser coverage compare mutants django newest lowest fuzz soak lint bench docs schema pins clean
+.PHONY: demo test test-all test-rest matrix browser coverage compare mutants newest-python django newest lowest fuzz soak lint bench docs schema pins clean
 
 # Packages have the versions of constraints.txt, or with UNPINNED=1 the newest allowed ones.
 ifneq ($(filter newest,$(MAKECMDGOALS)),)
@@ -52,7 +52,7 @@ NEEDS_mixed := $(SERVERS:%=.venv/.%-server) .venv/.lint .venv/.tools
 NEEDS := .venv/.test $(NEEDS_$(or $(BROKER),mixed))
 
 # `make test` has no group that must stay in one worker, and `loadgroup` costs more per case.
-DIST = $(if $(filter test,$@),worksteal,loadgroup)
+DIST = $(if $(filter test newest-python,$@),worksteal,loadgroup)
 PYTEST = -m pytest -n $(WORKERS) --dist $(DIST) $(if $(BROKER),--broker='$(BROKER)')
 TEST_ALL := --command=test --command=test-rest
 
@@ -91,11 +91,15 @@ WITH_DJANGO := tests/django tests/generated/test_django_tasks.py tests/transacti
 NO_BROWSER := --ignore tests/django/test_admin_in_a_browser.py
 NEWEST := .cache/newest/bin/python
 
-# Django's tests, and those of annotations, on the newest Django and the newest Python that can be installed, or on
-# NEWEST_PYTHON.
+# The cases of `make test` on the newest Python that can be installed, or on NEWEST_PYTHON.
+newest-python: .venv/.test
+	scripts/other-venv newest
+	$(NEWEST) $(PYTEST) --command=test $(NOT_ELSEWHERE) $(ARGS)
+
+# Django's tests on that Python and the newest Django.
 django: .venv/.test $(NEEDS_postgres) $(NEEDS_mysql) $(NEEDS_redis)
 	scripts/other-venv newest
-	$(NEWEST) $(PYTEST) $(TEST_ALL) -k 'django or test_annotations.py' $(WITH_DJANGO) tests/unit/test_annotations.py $(NO_BROWSER) $(ARGS)
+	$(NEWEST) $(PYTEST) $(TEST_ALL) -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
 	@echo "passed on $$($(NEWEST) --version) with Django $$($(NEWEST) -m django --version)"
 
 # Django's matrix, the core and SQLite on that Python. Then a slice of the tests on each of the newer servers.

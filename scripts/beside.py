@@ -17,7 +17,7 @@ TEAMS = (  # the packages of one team are installed together
     ("faststream[cli,kafka,rabbit,redis]", "celery[redis]", "django"),
     ("prefect",),
 )
-PYTHON = "3.13"  # Django 6 needs 3.12
+PYTHON = "3.14"
 
 
 class Conflict(Exception):

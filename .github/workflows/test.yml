@@ -18,7 +18,7 @@ jobs:
     name: ${{ matrix.target }}
     runs-on: ubuntu-latest
     container: # Debian 12, as root, so that each target installs its server
-      image: ${{ matrix.image || 'python:3.11-bookworm' }}
+      image: ${{ matrix.image || 'python:3.14-bookworm' }}
       options: --init # reaps the processes that tests kill
     timeout-minutes: 60
     strategy:
@@ -37,12 +37,14 @@ jobs:
           - browser
         include:
           - target: django
-            image: python:3.14-bookworm
+            image: python:3.15-bookworm
+          - target: test
+            image: python:3.15-bookworm
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5 # for the NATS server
         if: endsWith(matrix.target, '=nats') || endsWith(matrix.target, '=mixed')
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
       - run: make ${{ matrix.target }}

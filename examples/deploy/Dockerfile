@@ -1,5 +1,5 @@
 # In the root of a clone: docker build -f examples/deploy/Dockerfile .
-FROM python:3.13-slim
+FROM python:3.15-slim
 
 WORKDIR /app
 RUN useradd --no-create-home app
