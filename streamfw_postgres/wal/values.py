@@ -165,6 +165,8 @@ def _date(raw: bytes) -> dt.date:
 
 
 def _time(raw: bytes) -> dt.time:
+    if raw.startswith(b"24"):  # `fromisoformat` would turn the end of a day into its start
+        raise ValueError("hour must be in 0..23")
     return dt.time.fromisoformat(str(raw, "ascii"))
 
 

@@ -168,6 +168,13 @@ async def test_a_time_with_an_offset_is_stored_in_utc_or_as_seconds(db):
     assert (str(at)[:19], due) == ("2030-01-01 07:00:00", time.timestamp())
 
 
+async def test_the_end_of_a_day_does_not_become_its_start(db):
+    await db.sql("create table t (id $serial, closes time)")
+    async with db.running(routes={"t": QueueTable("t", id="id")}) as app:
+        await app.publish("t", {"closes": "24:00:00"})
+    assert await db.count("t where closes > '23:00:00'") == 1
+
+
 async def test_a_new_default_of_a_role_is_noticed(db, monkeypatch):
     for name in (
         "streamfw_postgres.own_tables.inserts._TABLE_INFO_TTL",
