@@ -5,6 +5,8 @@ from typing import Annotated, TypeAlias
 try:
     from aiokafka import AIOKafkaProducer
 except ImportError as error:
+    if error.name != "aiokafka":  # such as `_zstd`, which some builds of Python lack
+        raise
     raise ImportError("streamfw_kafka needs aiokafka: pip install 'streamfw[kafka]'", name="aiokafka") from error
 
 from streamfw.vocabulary.parameters import DeliveryField, UnitConnection

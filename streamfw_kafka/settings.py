@@ -11,9 +11,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from functools import cached_property
+from importlib.util import find_spec
 from typing import Any, Final, Literal, TypeAlias, get_args
-
-from aiokafka import codec
 
 from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.secrets import Password, Secret
@@ -174,7 +173,7 @@ def _choice_mistakes(settings: Settings) -> Iterable[str]:
     ):
         if value is not None and value not in get_args(choices):
             yield f"{name}={value!r}: one of {', '.join(get_args(choices))} is needed"
-    if settings.compression in ("snappy", "lz4", "zstd") and not getattr(codec, f"has_{settings.compression}")():
+    if settings.compression in ("snappy", "lz4", "zstd") and find_spec("cramjam") is None:
         yield f"compression={settings.compression!r}: its codec is not installed; pip install cramjam"
 
 

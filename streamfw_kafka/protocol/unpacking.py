@@ -118,7 +118,7 @@ def _old_format_value(raw: memoryview) -> memoryview:
 
 def _unpack(name: str, packed: memoryview, limit: int) -> bytes | memoryview | None:
     """Return the unpacked bytes, or None if they exceed `limit`."""
-    if not getattr(codec, f"has_{name}")():
+    if name != "gzip" and cramjam is None:
         raise UnsupportedCodecError(f"Libraries for {name} compression codec not found")
     errors = (zlib.error, struct.error) if cramjam is None else (zlib.error, struct.error, cramjam.DecompressionError)
     try:

@@ -8,13 +8,14 @@ import json
 import re
 import ssl
 import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
-from aiokafka import AIOKafkaProducer, codec
+from aiokafka import AIOKafkaProducer
 from aiokafka import errors as kafka_errors
 
 from streamfw.config.brokers import make_broker
@@ -190,7 +191,7 @@ def test_an_argument_has_its_type(option: dict[str, object]) -> None:
 
 
 def test_a_codec_that_is_not_installed_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(codec, "cramjam", None)
+    monkeypatch.setitem(sys.modules, "cramjam", None)
     for name in ("snappy", "lz4", "zstd"):
         with pytest.raises(ValueError, match=f"compression='{name}': .* pip install cramjam"):
             parse_settings("kafka://h", compression=name)
