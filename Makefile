@@ -91,7 +91,7 @@ WITH_DJANGO := tests/django tests/generated/test_django_tasks.py tests/transacti
 NO_BROWSER := --ignore tests/django/test_admin_in_a_browser.py
 NEWEST := .cache/newest/bin/python
 
-# The cases of `make test` on the newest Python that can be installed, or on NEWEST_PYTHON.
+# The cases of `make test` on the newest Python, or on NEWEST_PYTHON.
 newest-python: .venv/.test
 	scripts/other-venv newest
 	$(NEWEST) $(PYTEST) --command=test $(NOT_ELSEWHERE) $(ARGS)
