@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import dis
 import inspect
+import re
 from collections.abc import Callable, Iterator
 from functools import lru_cache
-from itertools import pairwise
+from itertools import pairwise, zip_longest
 from types import CodeType, FunctionType
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ from .functions import function_of
 
 _CALL_OPCODES: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
 _COROUTINE_OR_GENERATOR_FLAGS: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_FUSED_OPCODE: Final = re.compile(r"(\w+_FAST\w*)_((?:LOAD|STORE)_FAST\w*)")
 _LOAD_OPCODES: Final = ("LOAD_FAST", "LOAD_DEREF")  # They have variants with longer names.
 
 
@@ -43,7 +45,7 @@ def drops_results(function: FunctionType) -> bool:
 
     That is so if it returns nothing but None, and never raises a variable. A raised variable might hold the result.
     """
-    for instruction, following in pairwise(dis.get_instructions(function)):
+    for instruction, following in pairwise(instructions_of(function.__code__)):
         # This pair of instructions is ``raise some_variable``.
         if following.opname == "RAISE_VARARGS" and following.arg == 1 and instruction.opname.startswith(_LOAD_OPCODES):
             return False
@@ -65,7 +67,7 @@ def returns_only_none(function: Callable[..., Any]) -> bool:
 
 def _returns_are_none(code: CodeType) -> Iterator[bool]:
     """Yield for each return whether it surely returns None."""
-    for instruction, following in pairwise(dis.get_instructions(code)):
+    for instruction, following in pairwise(instructions_of(code)):
         if following.opname == "RETURN_VALUE":
             # After a jump, the value may come from elsewhere, as in `return a if b else None`.
             yield not following.is_jump_target and "_CONST" in instruction.opname and instruction.argrepr == "None"
@@ -81,7 +83,7 @@ def _async_code(function: Callable[..., Any]) -> CodeType | None:
 @lru_cache(maxsize=1024)
 def _has_unawaited_call(code: CodeType, name: str) -> bool:
     """Return whether a call of the variable `name` is neither awaited nor passed on to another function."""
-    instructions = list(dis.get_instructions(code))
+    instructions = list(instructions_of(code))
     # The source ranges of all ``await`` expressions. The argument of GET_AWAITABLE is not 0 for ``async with``.
     await_spans = [
         span_of(instruction)
@@ -107,11 +109,26 @@ def _has_unawaited_call(code: CodeType, name: str) -> bool:
             continue
         # The result is the last argument of another call, as in ``create_task(name(..))``, or it is stored in a
         # variable that is awaited somewhere.
-        is_passed_on = following.opname in ("PRECALL", *_CALL_OPCODES)
+        is_passed_on = following.opname in _CALL_OPCODES
         is_awaited_later = following.opname.startswith("STORE_") and following.argval in awaited_variables
         if not is_passed_on and not is_awaited_later:
             return True
     return False
+
+
+def instructions_of(code: CodeType) -> Iterator[dis.Instruction]:
+    """Yield the instructions. One that Python has fused, such as ``STORE_FAST_LOAD_FAST``, comes as its two parts."""
+    instructions = list(dis.get_instructions(code))
+    for instruction, following in zip_longest(instructions, instructions[1:]):
+        fused = _FUSED_OPCODE.fullmatch(instruction.opname)
+        if fused is None:
+            yield instruction
+            continue
+        first, second = instruction.argval
+        yield instruction._replace(opname=fused[1], argval=first)
+        # The fused instruction has the position of its first part. PUSH_NULL has that of the function to call.
+        positions = following.positions if following.opname == "PUSH_NULL" else instruction.positions
+        yield instruction._replace(opname=fused[2], argval=second, positions=positions)
 
 
 def span_of(instruction: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import dis
 import inspect
+import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -20,7 +21,7 @@ from typing import Any, NamedTuple
 
 from streamfw.engine.assembly.calls.signature import return_types
 from streamfw.outcome import DeadLetter, Drop, Reject, Retry
-from streamfw.util.bytecode import drops_results, may_return_a_value, span_of
+from streamfw.util.bytecode import drops_results, instructions_of, may_return_a_value, span_of
 from streamfw.util.functions import function_of
 
 _NOT_ACK = (Retry, Drop, DeadLetter, Reject)
@@ -87,17 +88,17 @@ def _outcome_uses(function: FunctionType) -> Iterator[_OutcomeUse]:
     may_import = any(name.partition(".")[0] == "streamfw" for name in function.__code__.co_names)
     if not may_import and not any(_is_non_ack_outcome(value) or _is_streamfw_module(value) for value in named):
         return  # Most handlers name no outcome, and reading their instructions would slow the build down.
-    instructions = list(dis.get_instructions(function))
+    instructions = list(instructions_of(function.__code__))
     variables = enclosed | _imported_values(instructions)
     # First pass: find the expressions that start with an outcome's class, as `Retry` or as `streamfw.Retry`.
     outcomes: dict[tuple[int, int], str] = {}  # by the line and column where the expression starts
     for instruction, following in pairwise(instructions):
         value = None
         if instruction.opname == "LOAD_GLOBAL":
-            value = function.__globals__.get(instruction.argval)
+            value = _global_of(function, instruction.argval)
         elif instruction.opname.startswith(_LOADS_OF_VARIABLES):
             value = variables.get(instruction.argval)
-        if following.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+        if following.opname == "LOAD_ATTR":
             if not _is_streamfw_module(value):
                 continue  # An attribute of an outcome's class, such as a class method, is no outcome.
             value = next((cls for cls in _NOT_ACK if cls.__name__ == following.argval), None)
@@ -106,7 +107,9 @@ def _outcome_uses(function: FunctionType) -> Iterator[_OutcomeUse]:
     # Second pass: the name and a call of it start at the same place. Report which instruction follows each of them.
     for instruction, following in pairwise(instructions):
         start = span_of(instruction)[0]
-        if start in outcomes and instruction.opname.startswith(("CALL", "LOAD_GLOBAL", *_LOADS_OF_VARIABLES)):
+        if start in outcomes and instruction.opname.startswith(
+            ("CALL", "LOAD_GLOBAL", "LOAD_ATTR", *_LOADS_OF_VARIABLES)
+        ):
             yield _OutcomeUse(outcomes[start], start[0], following.opname)
 
 
@@ -120,7 +123,7 @@ def _enclosed_values(function: FunctionType) -> dict[str, object]:
 
 
 def _imported_values(instructions: Sequence[dis.Instruction]) -> dict[str, object]:
-    """Return the local variables that an import from streamfw sets, and nothing else does. It imports nothing."""
+    """Return the local variables that an import from streamfw sets, and nothing else does."""
     values: dict[str, object] = {}
     module = None
     for instruction, following in pairwise(instructions):
@@ -130,7 +133,7 @@ def _imported_values(instructions: Sequence[dis.Instruction]) -> dict[str, objec
             module = sys.modules.get(instruction.argval) if package == "streamfw" else None
             value = None if module is None else sys.modules[package]
         elif instruction.opname == "IMPORT_FROM" and module is not None:
-            value = vars(module).get(instruction.argval)
+            value = getattr(module, instruction.argval, None)
         is_stored = following.opname in ("STORE_FAST", "STORE_DEREF")
         if is_stored and values.setdefault(following.argval, value) is not value:
             values[following.argval] = None
@@ -138,7 +141,15 @@ def _imported_values(instructions: Sequence[dis.Instruction]) -> dict[str, objec
 
 
 def _globals_named_by(function: FunctionType) -> list[object]:
-    return [function.__globals__.get(name) for name in function.__code__.co_names]
+    return [_global_of(function, name) for name in function.__code__.co_names]
+
+
+def _global_of(function: FunctionType, name: str) -> object:
+    """Return a global variable, or None. Of Python's lazy imports, only those from streamfw are loaded."""
+    value: Any = function.__globals__.get(name)
+    if type(value).__name__ == "lazy_import" and re.match(r"<lazy_import 'streamfw[.']", repr(value)):
+        return value.resolve()
+    return value
 
 
 def _is_non_ack_outcome(value: object) -> bool:

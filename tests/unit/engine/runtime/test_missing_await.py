@@ -81,6 +81,10 @@ async def drops_call(message, call_next):
     call_next(message)
 
 
+async def drops_call_in_one_line(message, call_next):
+    name = message.name; call_next(message); str(name)  # fmt: skip  # noqa: E702 - Python fuses the instructions
+
+
 class KeepsCall:
     async def __call__(self, message, proceed):
         result = proceed(message)
@@ -105,6 +109,7 @@ GENERATOR = "which nothing iterates"
         (forgets_in_a_batch, {"batch": Batch(2, 0), "transactional": True}, HANDLER),
         (forgets_each, {"batch": Batch(2, 0)}, HANDLER),
         (never_runs, {"middleware": [drops_result, returns_call]}, MIDDLEWARE),
+        (never_runs, {"middleware": [drops_call_in_one_line]}, MIDDLEWARE),
         (forgets_a_loop, {}, GENERATOR),
         (forgets_an_async_loop, {"transactional": True}, GENERATOR),
         (forgets_a_loop, {"middleware": [drops_result]}, GENERATOR),
