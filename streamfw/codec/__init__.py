@@ -27,6 +27,7 @@ import msgspec
 from streamfw.errors import CodecUnavailable, DecodeError
 from streamfw.errors.message_errors import with_log_text
 from streamfw.message import Tombstone
+from streamfw.util.aliases import without_aliases
 from streamfw.util.lazy_text import is_lazy_text, translate_lazy_text
 
 from . import pydantic_bodies
@@ -137,6 +138,7 @@ class JsonCodec:
     content_type: str | None = None
 
     def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
+        annotation = without_aliases(annotation)
         if annotation is bytes:
             return bytes
         # pydantic decodes alone if the annotation has parts of pydantic and none that need msgspec. Otherwise msgspec
@@ -162,6 +164,7 @@ class MsgpackCodec:
     content_type: str | None = "application/msgpack"
 
     def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
+        annotation = without_aliases(annotation)
         if annotation is bytes:
             return bytes
         parts = pydantic_bodies.find_pydantic_parts(annotation)
@@ -182,7 +185,7 @@ class RawCodec:
     content_type: str | None = "application/octet-stream"
 
     def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
-        if annotation not in (bytes, Any):
+        if without_aliases(annotation) not in (bytes, Any):
             raise TypeError(f"a raw body is bytes, not {annotation!r}")
         return bytes
 

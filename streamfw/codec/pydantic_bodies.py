@@ -16,7 +16,6 @@ The first section below inspects annotations. It recognises pydantic's classes b
 from __future__ import annotations
 
 import dataclasses
-import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
@@ -76,8 +75,6 @@ class AnnotationParts(NamedTuple):
 
 def find_pydantic_parts(annotation: Any) -> AnnotationParts | None:
     """Return the parts of an annotation by library, or None if msgspec understands all of it."""
-    if not any(package in sys.modules for package in _PYDANTIC_PACKAGES):
-        return None  # if the annotation used pydantic, the program would have imported it
     parts = AnnotationParts(set(), [], [])
     for part in _walk_annotation(annotation):
         if isinstance(part, msgspec.Meta) or _is_struct(part):
@@ -153,7 +150,7 @@ def _walk_annotation(annotation: Any) -> Iterator[Any]:
         elif get_origin(part) is typing.Literal:  # its arguments are values, not types
             continue
         elif hasattr(part, "__value__"):  # type Name = ...
-            pending.append(part.__value__)
+            pending += [part.__value__, *get_args(part)]
         elif arguments := get_args(part):
             pending += [get_origin(part), *arguments]
         elif isinstance(part, type):

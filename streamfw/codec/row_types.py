@@ -36,6 +36,7 @@ from typing import (
 import msgspec
 
 from streamfw.change import Change
+from streamfw.util.aliases import without_aliases
 
 from . import pydantic_bodies
 from .frozen_time import current_class, decode_date
@@ -118,10 +119,10 @@ class RowType:
 
 def _bare_type(annotation: Any) -> Any:
     """Return a type without None, metadata and aliases."""
-    annotation = without_none(annotation)
+    annotation = without_none(without_aliases(annotation))
     if get_origin(annotation) in (Annotated, Required, NotRequired):
         return _bare_type(get_args(annotation)[0])
-    # Of a NewType, or of a `type` alias.
+    # Of a NewType, or of an alias that contains itself.
     inner = getattr(annotation, "__supertype__", None) or getattr(annotation, "__value__", None)
     return annotation if inner is None else _bare_type(inner)
 
@@ -200,6 +201,7 @@ def _parses_input(annotation: Any, depth: int = 0) -> bool:
     """Return whether an annotation has metadata of pydantic that gets a value before pydantic checks it."""
     if type(annotation).__name__ in ("BeforeValidator", "WrapValidator", "PlainValidator", "Json"):
         return True
+    annotation = without_aliases(annotation)
     members = get_args(getattr(annotation, "__value__", annotation)) if depth < 8 else ()  # an alias may contain itself
     return any(_parses_input(member, depth + 1) for member in members)
 

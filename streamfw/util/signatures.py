@@ -12,6 +12,8 @@ from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
 
+from .aliases import without_aliases
+
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return the signature. Raises what `inspect.signature` raises, except `NameError`."""
@@ -19,8 +21,9 @@ def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True
 
 
 def hints_of(function: Callable[..., object]) -> dict[str, Any]:
-    """Return the evaluated annotations, with the markers of `Annotated`. Evaluating may raise anything."""
-    return typing.get_type_hints(function, include_extras=True, format=Format.FORWARDREF)
+    """Return the evaluated annotations, with the markers of `Annotated` and without aliases. It may raise anything."""
+    hints = typing.get_type_hints(function, include_extras=True, format=Format.FORWARDREF)
+    return {name: without_aliases(hint) for name, hint in hints.items()}
 
 
 def undefined_name_in(hint: object, function: Callable[..., object]) -> str | None:

@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, TypeAlias
 
+from streamfw.util.aliases import without_aliases
 from streamfw.util.signatures import signature_of
 
 __all__ = ["Lifespan", "find_state", "lifespan_mistakes", "may_yield", "open_lifespan", "state_type"]
@@ -63,7 +64,7 @@ def state_type(lifespan: Lifespan | None) -> Any:
     if lifespan is None:
         return None
     try:
-        returns = typing.get_type_hints(lifespan).get("return")
+        returns = without_aliases(typing.get_type_hints(lifespan).get("return"))
     except Exception:  # An invalid annotation. The value is checked when the lifespan yields it.
         return Any
     arguments = typing.get_args(returns)

@@ -19,6 +19,7 @@ from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 from streamfw.codec.type_hints import split_markers
+from streamfw.util.aliases import without_aliases
 from streamfw.util.functions import function_of, name_of
 from streamfw.util.signatures import signature_of
 
@@ -48,17 +49,7 @@ def marker_in(hint: object, default: object, *class_names: str) -> Any:
 
 def dependency_in(hint: object, default: object = None) -> Any:
     """Return the ``Depends(..)`` of a parameter, or None."""
-    return marker_in(_without_alias(hint), default, "fastapi.Depends", "fast_depends.Dependant")
-
-
-def _without_alias(hint: object) -> object:
-    """Return the value of an alias from a ``type`` statement, and any other hint as it is.
-
-    An alias with an undefined name is returned too, and the code that needs its type reports that.
-    """
-    with suppress(NameError):
-        return getattr(hint, "__value__", hint)
-    return hint
+    return marker_in(hint, default, "fastapi.Depends", "fast_depends.Dependant")
 
 
 class Provider:
@@ -74,7 +65,7 @@ class Provider:
 
     def __init__(self, marker: Any, hint: Any) -> None:
         self.marker = marker
-        self.value_type = split_markers(_without_alias(hint))[0]
+        self.value_type = split_markers(hint)[0]
         self.original = marker.dependency or self.value_type  # `Depends()` calls the parameter's own class
         if not callable(self.original) or self.original is inspect.Parameter.empty:
             raise TypeError(f"Depends takes a function or a class, not {marker.dependency!r}")
@@ -113,7 +104,8 @@ class Provider:
         with suppress(NameError):
             # `get_type_hints` evaluates the annotations of an object, so make one with only this annotation.
             holder = SimpleNamespace(__annotations__={"it": annotation})
-            return typing.get_type_hints(holder, getattr(function, "__globals__", namespace), include_extras=True)["it"]
+            hints = typing.get_type_hints(holder, getattr(function, "__globals__", namespace), include_extras=True)
+            return without_aliases(hints["it"])
         return annotation
 
     def walk(self) -> Iterator[Provider]:
