@@ -51,8 +51,8 @@ _FREE_NUMBER_POLL_SECONDS: Final = 0.005  # between two searches for a free chan
 class WriteQueue:
     """Wraps the `write_queue` of an aiormq channel, so that the channel's CloseOk is always written.
 
-    aiormq drops a CloseOk if its queue of 10 entries is full. The next channel with that number then fails with a
-    connection error. Here the CloseOk waits in a task until there is room.
+    Before 7.2.8, aiormq drops a CloseOk if its queue of 10 entries is full. The next channel with that number then
+    fails with a connection error. Here the CloseOk waits in a task until there is room.
     """
 
     def __init__(self, queue: asyncio.Queue[ChannelFrame], tasks: Supervisor) -> None:
@@ -145,7 +145,8 @@ class ServerConnection(ABC):
         If the server closes a channel, aiormq forgets the channel before our CloseOk is sent. The number is not free
         until then.
         """
-        if number in self.library.channels:
+        # From 7.2.8 on, aiormq lists the numbers whose CloseOk is still to be sent. Before, `WriteQueue` knows.
+        if number in self.library.channels or number in getattr(self.library, "_Connection__close_confirmations", ()):
             return False
         last = self._latest_channels.get(number)
         return last is None or (last.is_closed and not cast("WriteQueue", last.write_queue).has_pending_close_ok)
