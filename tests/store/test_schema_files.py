@@ -14,7 +14,7 @@ STALE = "run `make schema`"
 
 @pytest.fixture(scope="module")
 def render():
-    return runpy.run_path(str(ROOT / "scripts/render_schema.py"))
+    return runpy.run_module("scripts.render_schema")
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "mysql"])

@@ -318,7 +318,7 @@ def test_each_name_is_missed_in_a_copy_without_it(tmp_path):
         for owner, names in parts.names.items():
             package = re.split(r"[.:]", owner)[0]
             for name in re.findall(r"(?<![\w|])_\w+(?![\w|])", names):
-                is_compiled = package in ("asyncmy", "pydantic_core") or "Protocol" in owner
+                is_compiled = package in ("asyncmy", "pydantic_core") or "protocol" in owner.partition(":")[2].lower()
                 if (owner, name) in tried or is_compiled:
                     continue
                 tried.add((owner, name))
