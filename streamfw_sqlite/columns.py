@@ -116,7 +116,7 @@ class DeclaredColumn(OwnColumn):
         if is_time_by_role and isinstance(value, str) and not (self._is_indexed and len(value) > len("2000-01-01")):
             return value
         # `fromisoformat` would turn 24:00, the end of a day, into its start.
-        if self.facts.type.upper() == "TIME" and isinstance(value, str) and not value.startswith("24"):
+        if self.facts.type.upper() == "TIME" and isinstance(value, str) and not value.startswith(("24", "T24")):
             with suppress(ValueError):
                 return time.fromisoformat(value).isoformat("auto" if self._is_from_django else "microseconds")
         return super().from_json(value)

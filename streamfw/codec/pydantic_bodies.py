@@ -18,11 +18,13 @@ from __future__ import annotations
 import dataclasses
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, NamedTuple, TypeAlias, get_args, get_origin
 
 import msgspec
 
+from streamfw.util.aliases import is_alias
 from streamfw.util.lazy_text import translate_lazy_text
 
 from .frozen_time import decode_date, is_date_class
@@ -149,8 +151,10 @@ def _walk_annotation(annotation: Any) -> Iterator[Any]:
             pending.append(part.__origin__)
         elif get_origin(part) is typing.Literal:  # its arguments are values, not types
             continue
-        elif hasattr(part, "__value__"):  # type Name = ...
-            pending += [part.__value__, *get_args(part)]
+        elif is_alias(get_origin(part) or part):
+            pending += get_args(part)
+            with suppress(NameError, ImportError):  # the decoder reports those, and an encoder needs no annotation
+                pending.append(part.__value__)
         elif arguments := get_args(part):
             pending += [get_origin(part), *arguments]
         elif isinstance(part, type):

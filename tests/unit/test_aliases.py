@@ -28,7 +28,17 @@ type Whole = Message
 type Reply = int | Retry
 type Notes = list[str]
 type Tree = int | list[Tree]
+type Row[*Ts] = tuple[*Ts]
+type Counts[K, V = int] = dict[K, V]
+type Pair[K, V = K] = tuple[K, V]
+type Boxes[T] = tuple[T, Box[T]]
+type Odd = Annotated[int, {"unhashable": []}]
+type Unknown = dict[str, Missing]  # noqa: F821
 type Positive = Annotated[int, pydantic.Field(gt=0)]
+
+
+class Box[T](pydantic.BaseModel):
+    content: T
 
 
 @pytest.mark.parametrize(
@@ -41,11 +51,16 @@ type Positive = Annotated[int, pydantic.Field(gt=0)]
         (Annotated[Raw, "note"], Annotated[bytes, "note"]),
         (Page[Literal["a"]], list[Literal["a"]]),
         (Nothing, type(None)),
+        (Counts[str], dict[str, int]),
+        (Pair[str], tuple[str, str]),
+        (Row[int, Raw], Row[int, bytes]),
+        (Boxes[int], Boxes[int]),
+        (tuple[str, *tuple[Raw, ...]], tuple[str, *tuple[Raw, ...]]),
         (Page[Tree], list[Tree]),
         (pydantic.JsonValue, pydantic.JsonValue),
     ],
 )
-def test_an_alias_is_replaced_unless_it_contains_itself(hint, expected):
+def test_an_alias_is_replaced_unless_that_would_change_its_meaning(hint, expected):
     assert without_aliases(hint) == expected
 
 
@@ -106,3 +121,19 @@ class Order:
 def test_the_argument_of_an_alias_in_a_field_keeps_its_constraint():
     with pytest.raises((ValueError, ValidationError), match="greater than 0"):
         JsonCodec().decoder(Order)(b'{"quantities": [-1]}')
+
+
+def test_a_payload_is_published_although_the_alias_of_a_field_has_an_undefined_name():
+    @dataclass
+    class Event:
+        details: Unknown
+
+    assert JsonCodec().encode(Event({})) == b'{"details":{}}'
+
+
+def test_a_type_that_the_decoder_cannot_hash_is_reported_with_its_parameter():
+    @subscriber("orders")
+    async def note(order: Odd | None) -> None: ...
+
+    with pytest.raises(ExceptionGroup, match="parameter 'order': a body cannot be decoded"):
+        App(note, broker="memory://").build()

@@ -32,8 +32,10 @@ def class_of(hint: object) -> type | None:
 
 def _without_optional(hint: object) -> object:
     """Return ``T`` for ``T | None``, and any other annotation unchanged."""
-    parts = set(get_args(hint)) - {type(None)} if get_origin(hint) in (typing.Union, types.UnionType) else set()
-    return parts.pop() if len(parts) == 1 else hint
+    if get_origin(hint) is not typing.Union:
+        return hint
+    parts = [part for part in get_args(hint) if part is not types.NoneType]
+    return parts[0] if len(parts) == 1 else hint
 
 
 def session_base(cls: type | None) -> str | None:
