@@ -212,11 +212,12 @@ class RowIsolation[Row: LeasedDelivery]:
 
     async def wait_until_over(self) -> bool:
         """Wait until no suspect of any source runs apart. Return False if the source was stopped first."""
+        solo = self._subscription.pump.solo
         while not self._stopped:
             if self.isolator.active:
                 await self._wait(asyncio.get_running_loop().time() + POLL_SECONDS)
-            elif self._is_paused_for_other:
-                await self._subscription.pump.solo.wait_free(POLL_SECONDS)
+            elif solo.owner is not None:  # another pump, or the crash guard of this one
+                await solo.wait_free(POLL_SECONDS)
             else:
                 break
         if self._stopped:
