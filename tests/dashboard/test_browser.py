@@ -116,6 +116,7 @@ async def a_job_is_found_and_cancelled(page):
             await page.get_by_role("searchbox").fill(id)
             await page.keyboard.press("Enter")
             await expect(page.locator("h2").first).to_contain_text(id)
+            await page.wait_for_load_state()
             assert await page.evaluate("document.documentElement.scrollWidth") == 360
         await page.get_by_role("link", name="Cancel the job").click()
         await page.get_by_role("button", name="Cancel the job").click()  # the question

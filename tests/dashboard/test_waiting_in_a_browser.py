@@ -35,6 +35,7 @@ async def test_a_stuck_key_is_searched_and_freed(page):  # noqa: F811
         await page.get_by_role("searchbox").fill("onerror")
         await page.keyboard.press("Enter")
         await expect(page.locator("tbody tr")).to_have_count(1)
+        await page.wait_for_load_state()  # the rows can be there before the style sheet
         await page.set_viewport_size({"width": 360, "height": 700})
         assert await page.evaluate("document.documentElement.scrollWidth") == 360
         await page.get_by_role("link", name="Delete…").click()
