@@ -6,16 +6,19 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
 from typing import Any
 
 import asyncpg
 import msgspec
 
+from benchmarks.harness import ROOT
 from streamfw.message import NO_HEADERS, Outgoing
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.consume.statements import Statements
+from streamfw_postgres.embedded.binaries import Account, can_run
 from streamfw_postgres.sessions.settings import OWN_SESSION_SETTINGS, initialize_session
-from tests.services.postgres import NEWEST, OwnPostgres, own, run_directory
+from tests.services.postgres import OLDEST, Kind, OwnPostgres, cheap_verifier, own, run_directory
 
 __all__ = [
     "GROUP",
@@ -44,7 +47,10 @@ SETTINGS = {
     "min_wal_size": "1GB",  # files of the log are reused, because creating one waits for the disk
     "checkpoint_timeout": "1h",
     "autovacuum": "off",  # each load vacuums; a worker of it in one window of two would be chance
+    "default_toast_compression": "lz4",  # for the peers and the loops: our migrations choose it for our tables
+    "jit": "off",  # as in our own sessions
 }
+CONDA_PROGRAMS = ROOT / ".cache" / "conda-postgres18" / "bin"  # `scripts/setup bench` installs them
 # 105 bytes on average, with ids from 1.
 BODY = """convert_to('{"id":' || g || ',"customer":"customer-' || g % 1000 || '","quantity":' || g % 10
   || ',"note":"' || repeat('x', 46) || '"}', 'UTF8')"""
@@ -59,14 +65,24 @@ class Job(msgspec.Struct, gc=False):
     note: str
 
 
+def _programs_with_lz4(account: Account) -> Path:
+    """Return the programs of conda-forge's Postgres, or else of the system's. The wheel's server has no lz4."""
+    if can_run(account, CONDA_PROGRAMS / "postgres"):
+        return CONDA_PROGRAMS
+    return OLDEST.binaries(account)
+
+
+WITH_LZ4 = Kind("postgres", _programs_with_lz4)
+
+
 @contextmanager
 def server(**settings: str) -> Iterator[OwnPostgres]:
-    """The wheel's Postgres with fsync on, with our schema in it."""
+    """A Postgres with lz4 and with fsync on, with our schema in it."""
     directory = run_directory(f"bench-{os.getpid()}")
-    with own(NEWEST, directory, fsync=True, settings=SETTINGS | settings) as running:
+    with own(WITH_LZ4, directory, fsync=True, settings=SETTINGS | settings) as running:
         asyncio.run(migrate(PostgresBroker(running.facts.dsn)))
         # Hashing the password with 4,096 iterations would put each new connection's cost into a window.
-        cheap = f"set scram_iterations = 1; alter role current_user password '{running.facts.password}'"
+        cheap = f"alter role current_user password '{cheap_verifier(running.facts.password)}'"
         asyncio.run(running.facts.administer(cheap))
         yield running
 
