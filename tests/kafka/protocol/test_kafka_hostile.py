@@ -125,7 +125,7 @@ async def test_a_codec_that_is_not_installed_is_told_as_that(
     name = await topic(kafka, 1)
     async with desk(f"{kafka.url}?compression=lz4") as it:
         assert await it.publish(name, b"1" * 1000) == ()
-    monkeypatch.setattr("aiokafka.codec.has_lz4", lambda: False)
+    monkeypatch.setattr("streamfw_kafka.protocol.unpacking.cramjam", None)
     handled: list[bytes] = []
 
     @subscriber(name)
