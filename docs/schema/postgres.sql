@@ -1576,6 +1576,26 @@ comment on routine streamfw.place_unique is
   'Publishes to each group for which no message with this key waits, or replaces those that do. Returns what was done,
 the id, and those of the replaced messages. alone: the statement is a transaction of its own, and gives up at once if another one holds the key.';
 
+CREATE OR REPLACE FUNCTION streamfw.prefer_lz4(table_ regclass, VARIADIC columns_ name[])
+ RETURNS void
+ LANGUAGE plpgsql
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+declare
+  column_name name;
+begin
+  if not exists (select from pg_settings where name = 'default_toast_compression' and 'lz4' = any(enumvals)) then
+    return;
+  end if;
+  for column_name in
+    select attname from pg_attribute where attrelid = table_ and attname = any(columns_) and attcompression = ''
+  loop
+    execute format('alter table %s alter column %I set compression lz4', table_, column_name);
+  end loop;
+end $function$;
+comment on routine streamfw.prefer_lz4 is
+  'Compresses new values of these columns with lz4, if the server has it. The migrations call it for bodies and results.';
+
 CREATE OR REPLACE FUNCTION streamfw.publish(queue text, body bytea, key text DEFAULT NULL::text, headers jsonb DEFAULT
   NULL::jsonb, message_id text DEFAULT NULL::text, delay interval DEFAULT NULL::interval, priority integer DEFAULT 0)
  RETURNS text
