@@ -8,11 +8,17 @@ import msgspec
 
 from .work import CLAIM, PATIENCE, Work
 
+# A claim writes a new version of each row, so the table is tuned as streamfw's is. The fill factor leaves room for that
+# version on the same page, which spares the indexes. The message id makes the row of a real order as large as ours.
+# Without it, the row is just below the size from which Postgres compresses, and each claim copies 2 KB.
 TABLE = """
 create table job (
-  id bigint generated always as identity primary key, body bytea not null, is_done boolean not null default false,
-  token bigint not null default 0, leased_until timestamptz not null default '-infinity');
+  id bigint generated always as identity primary key, is_done boolean not null default false,
+  token bigint not null default 0, leased_until timestamptz not null default '-infinity',
+  message_id text not null default gen_random_uuid(), body bytea not null) with (fillfactor = 50);
 create index on job (id) where not is_done"""
+# Each statement is planned once, and reads an index.
+SESSION = {"plan_cache_mode": "force_generic_plan", "enable_seqscan": "off", "enable_bitmapscan": "off"}
 LEASE = f"""
 update job set token = $1, leased_until = now() + interval '{PATIENCE} s' where id = any(array(
   select id from job where not is_done and leased_until < now() order by id limit $2 for no key update skip locked))
@@ -39,7 +45,7 @@ async def claim(connection: asyncpg.Connection, count: int) -> tuple[int, list[a
 
 async def consume(work: Work, finish: str = DELETE) -> None:
     async def read() -> None:
-        connection = await asyncpg.connect(work.plan.url)
+        connection = await asyncpg.connect(work.plan.url, server_settings=SESSION)
         while True:
             token, rows = await claim(connection, CLAIM)
             async with handlers:
