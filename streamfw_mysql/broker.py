@@ -30,6 +30,7 @@ from .catalog import read_publisher_layout
 from .connection import MySqlConnection
 from .database import SHARED_SESSIONS, MySqlDatabase
 from .dialect import MySqlDialect
+from .foreign_connections import is_blocking_driver
 from .queue import Queue
 from .rowlock import max_open_claims, uses_row_locks
 from .schema import apply_migrations, missing_steps
@@ -89,6 +90,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
 
     literal_names = True
     connection_type = MySqlConnection
+    needs_loop = False  # its steps on connections of its own get a loop from `await_with_loop`
     url_drivers = DRIVERS
     capabilities = Capabilities(
         retry=True,
@@ -230,6 +232,9 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     def caller_transaction(self, connection: object) -> UnitOfWork:
         """See `CallerTransactions.caller_transaction`."""
         return CallerTransaction(connection, self._settings, self._inserts, self._identities)
+
+    def _is_blocking_driver(self, connection: object) -> bool:
+        return is_blocking_driver(connection)
 
     def address(self) -> str:
         """See `Broker.address`."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, Literal
 
 from streamfw.brokerkit.own_tables.routes import Answers
 from streamfw.brokerkit.sql.addresses import SqlAddresses
@@ -222,20 +222,17 @@ class CallerTransaction(SqlCallerUnit):
         # The first word is the database's name in hex.
         if identity.split()[0] != self._settings.database.encode().hex().upper():
             return False
-        database = MySqlDatabase(self._settings)
         try:
-            await database.begin()
-            if (await database.rows(f"select {DATABASE_IDENTITY}"))[0][0] != identity:
-                return False
-            # The tables were just created or updated.
-            if self._settings.auto_migrate and await apply_migrations(database):
-                self._known_identities.add(identity)
-                return True
+            answer = await await_with_loop(self._ask_broker(identity))  # A blocking caller has no event loop.
         except BrokerError as error:
             if not may_use_unverified(len(self._callers), self.among_several):
                 raise ValueError(f"using=: the broker cannot be asked whether this is its database: {error}") from error
-        finally:
-            await database.close()
+        else:
+            if answer == "elsewhere":
+                return False
+            if answer == "migrated":
+                self._known_identities.add(identity)
+                return True
         # Check on the caller's connection that the database has streamfw's tables, in a format that this release
         # supports.
         try:
@@ -247,3 +244,19 @@ class CallerTransaction(SqlCallerUnit):
             raise BrokerRefused(reason) from error
         self._known_identities.add(identity)
         return True
+
+    async def _ask_broker(self, identity: str) -> Literal["elsewhere", "same", "migrated"]:
+        """Compare `identity` with that of the broker's database, on a new connection. Raises `BrokerError`.
+
+        ``migrated``: it is the same database, and its tables were just created or updated.
+        """
+        database = MySqlDatabase(self._settings)
+        try:
+            await database.begin()
+            if (await database.rows(f"select {DATABASE_IDENTITY}"))[0][0] != identity:
+                return "elsewhere"
+            if self._settings.auto_migrate and await apply_migrations(database):
+                return "migrated"
+            return "same"
+        finally:
+            await database.close()

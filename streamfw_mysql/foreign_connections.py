@@ -47,6 +47,15 @@ def _is_connection(driver: object) -> bool:
     return hasattr(driver, "get_autocommit") and hasattr(driver, "cursor")
 
 
+def _is_async(driver: object) -> bool:
+    return hasattr(driver, "ensure_closed")  # only asyncmy and aiomysql have this method
+
+
+def is_blocking_driver(driver: object) -> bool:
+    """Return whether an object is the connection of a MySQL driver that is not async."""
+    return _is_connection(driver) and not _is_async(driver)
+
+
 DRIVERS: Final = Drivers(
     dialects=("mysql", "mariadb"),
     accepts=_is_connection,
@@ -67,7 +76,7 @@ class LentLink:
         self.driver = driver
         self._timeout = timeout
         self._aborted = False
-        self._is_blocking = not hasattr(driver, "ensure_closed")  # only asyncmy and aiomysql have this method
+        self._is_blocking = not _is_async(driver)
 
     @property
     def is_broken(self) -> bool:

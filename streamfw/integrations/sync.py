@@ -20,17 +20,18 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import CancelledError
 from datetime import timedelta
 from functools import partial
-from types import ModuleType
+from types import MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, Unpack, cast, overload
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
+from streamfw.app import App
 from streamfw.app.handler_exits import contain_handler_exits
 from streamfw.app.run import AppRun
 from streamfw.app.sandbox import current_sandbox
 from streamfw.config.brokers import is_django
-from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.contracts.worker_state import CURRENT_WORKER
+from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import read_in_this_thread, with_thread_connection
 from streamfw.errors import BrokerClosed, BrokerError, NotRunning, PublishError
 from streamfw.jobs import Jobs
@@ -65,7 +66,6 @@ from .sync_jobs import SyncJobs
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
-    from streamfw.app import App
     from streamfw.app.groups import Group
     from streamfw.broker import Position
     from streamfw.message import IfWaiting, Outgoing, Placed
@@ -78,6 +78,14 @@ _POLL_SECONDS: Final = 0.002  # between two checks of a thread that starts or en
 _SQLITE_LOCK_HINT: Final = (
     "The atomic() around this call holds SQLite's write lock: publish with using=connection, or make the call in "
     "transaction.on_commit()"
+)
+# With ``using=``, these await only that connection and the publish middleware. `call` may get any other coroutine.
+_METHODS_ON_CALLERS_CONNECTION: Final = frozenset[object](
+    {
+        *(App.publish, App.publish_many, App.publish_unique, App.cancel, App.reschedule),
+        *(Publisher.publish, Publisher.publish_many, Publisher.publish_unique),
+        *(Jobs.get, Jobs.details, Jobs.cancel, Jobs.publish_all),
+    }
 )
 # The runs that this process has inherited through a fork. They are kept for ever, because their finalizers would touch
 # the connections of the parent.
@@ -480,17 +488,13 @@ class SyncApp:
         return None if sandbox is None else sandbox.copy_for(self.app, self._subscribe is False)
 
     def _needs_loop(self, method: object, using: object) -> bool:
-        """Return whether a call needs an event loop. It also builds the app, if that has not happened.
-
-        No loop is needed if the call awaits nothing but the blocking connection of Django.
-        """
-        built = self.app.build()
-        if getattr(method, "__qualname__", "") not in ("App.publish", "Jobs.get", "Jobs.details"):
+        """Return whether a call on the caller's own connection needs an event loop. It also builds the app."""
+        paths = self.app.build().publish_paths.values()
+        if not isinstance(method, MethodType) or method.__func__ not in _METHODS_ON_CALLERS_CONNECTION:
             return True
-        has_middleware = any(path.transmitter.has_middleware for path in built.publish_paths.values())
-        if has_middleware or not hasattr(using, "vendor"):  # Django's connections have `vendor`.
-            return True
-        return any(isinstance(broker, CallerTransactions) and broker.needs_loop for broker in built.brokers.values())
+        if isinstance(method.__self__, Publisher):  # It may belong to another app.
+            return method.__self__._needs_loop(using)
+        return any(path.needs_loop(using) for path in paths)
 
     def close(self) -> None:
         """Drain the app and stop its thread, if this object has started it.

@@ -14,7 +14,7 @@ from streamfw.app import App
 from streamfw.app.sandbox import SandboxState
 from streamfw.jobs import Jobs
 from streamfw.jobs.keeper import JobMonitor
-from streamfw.util.sync_bridge import await_in_loop
+from streamfw.util.sync_bridge import await_in_loop, await_with_loop
 
 from ._app_copies import CopyHost, busy_copy_of, calling_copy_of
 from ._fetch_gate import GATES, await_with_handlers
@@ -44,7 +44,7 @@ def redirect_job_call[T](
     async def call() -> T:
         runner = app
         if host is not None:
-            runner = host.running_copy(app) or await await_in_loop(host.loop, host.copy_of(app))
+            runner = host.running_copy(app) or await await_with_loop(await_in_loop(host.loop, host.copy_of(app)))
         keeper = next(component for component in runner.build().components if isinstance(component, JobMonitor))
         if joins_transaction or keeper.loop is None:
             return await work(keeper)

@@ -315,6 +315,10 @@ class _PublishPathProxy:
         self._find_path = find_path
         self._joins_transaction = joins_transaction
 
+    def needs_loop(self, using: object) -> bool:
+        """Return True, because the real path is not known before the call."""
+        return True
+
     def __getattr__(self, method: str) -> Callable[..., Awaitable[object]]:
         async def call(*arguments: object, **options: object) -> object:
             path = await await_in_loop(self._loop, self._find_path())

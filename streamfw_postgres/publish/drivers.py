@@ -10,6 +10,7 @@ The libraries are recognised by their methods. A library is imported only when t
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -66,6 +67,14 @@ def connections_of(using: Any) -> list[DriverConnection]:
             raise no_transaction_error()
         return [_wrap_asyncpg(using)]
     return [_wrap(caller) for caller in caller_connections(connection_of_cursor(using), _DRIVERS)]
+
+
+def is_blocking_driver(connection: object) -> bool:
+    """Return whether `connection` is one of psycopg2, or a blocking one of psycopg 3."""
+    if (psycopg := sys.modules.get("psycopg")) is not None and isinstance(connection, psycopg.Connection):
+        return True
+    psycopg2 = sys.modules.get("psycopg2.extensions")
+    return psycopg2 is not None and isinstance(connection, psycopg2.connection)
 
 
 def _wrap(caller: CallerConnection) -> DriverConnection:

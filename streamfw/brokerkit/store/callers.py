@@ -142,6 +142,16 @@ def connection_of_cursor(using: Any) -> Any:
     return getattr(using, "db", using.connection)  # Django's wrapper of a cursor has Django's connection in `db`
 
 
+def is_blocking_orm(using: object) -> bool:
+    """Return whether `using` is a connection of Django, or a blocking session or connection of SQLAlchemy."""
+    if (orm := sys.modules.get("sqlalchemy.orm")) is not None and isinstance(using, orm.Session | orm.scoped_session):
+        return True
+    if (engine := sys.modules.get("sqlalchemy.engine")) is not None and isinstance(using, engine.Connection):
+        return True
+    django = sys.modules.get("django.db.backends.base.base")
+    return django is not None and isinstance(using, django.BaseDatabaseWrapper)
+
+
 def caller_connections(using: Any, drivers: Drivers) -> list[CallerConnection]:
     """Return the connections in `using`. There is one, except that a session has one for each of its usable engines.
 

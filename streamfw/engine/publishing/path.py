@@ -56,6 +56,7 @@ class PublishPath:
     - `connection`, `inbox`: return the open connection and the reply inbox of a broker, while the app runs.
     - `caller_transaction`: turns the value of ``using=`` into a transaction that takes messages. It returns None if the
       value is a handler's own transaction, which a publish joins anyway.
+    - `needs_loop`: returns whether a publish with this value of ``using=`` needs an event loop.
     - `has_timeouts`: some subscriber of the app has a timeout.
     - `jobs`: writes the records of the app's jobs. `foreign_jobs`: see `Forwarder`.
 
@@ -72,6 +73,7 @@ class PublishPath:
         connection: Callable[[str], Connection],
         inbox: Callable[[str], ReplyInbox],
         caller_transaction: Callable[[object], UnitOfWork | None],
+        needs_loop: Callable[[object], bool],
         has_timeouts: bool,
         jobs: JobSender | None,
         foreign_jobs: EndDiscarded | None,
@@ -79,6 +81,7 @@ class PublishPath:
         self.destination = destination
         self.codec = codec
         self.caller_transaction = caller_transaction
+        self.needs_loop = needs_loop
         reachability = Reachability()
         self.reachability = reachability
         preparer = MessagePreparer(destination, codec)

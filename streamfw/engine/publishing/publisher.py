@@ -141,6 +141,10 @@ class Publisher[T]:
             )
         return self._publish_path
 
+    def _needs_loop(self, using: object) -> bool:
+        """Return whether a publish on the caller's own connection needs an event loop. Raises `NotRunning`."""
+        return self._bound_path({"using": using}).needs_loop(using)
+
     async def publish(self, payload: T, **options: Unpack[PublishOptions]) -> str:
         """Publish `payload`. Return its message id when the broker has accepted it.
 

@@ -89,7 +89,7 @@ class SyncPublisher[T]:
 
         Also raises `RuntimeError` in the thread of an event loop, because it would block it.
         """
-        return str(self._run_blocking(self._publisher.publish(payload, **with_thread_connection(options)), options))
+        return self._run_blocking(partial(self._publisher.publish, payload), options)
 
     def publish_many(
         self,
@@ -100,9 +100,7 @@ class SyncPublisher[T]:
     ) -> list[str]:
         """Publish many payloads together. See `Publisher.publish_many`."""
         payloads, key_of = read_in_this_thread("publish_many", self.name, payloads, key_of)
-        publishing = self._publisher.publish_many(payloads, key_of=key_of, **with_thread_connection(options))
-        message_ids: list[str] = self._run_blocking(publishing, options)
-        return message_ids
+        return self._run_blocking(partial(self._publisher.publish_many, payloads, key_of=key_of), options)
 
     def publish_unique(
         self,
@@ -114,11 +112,8 @@ class SyncPublisher[T]:
         **options: Unpack[PublishOptions],
     ) -> Placed:
         """Publish `payload`, unless a message with this key waits. See `App.publish_unique`."""
-        publishing = self._publisher.publish_unique(
-            payload, unique_key, if_waiting=if_waiting, window=window, **with_thread_connection(options)
-        )
-        placed: Placed = self._run_blocking(publishing, options)
-        return placed
+        publish = partial(self._publisher.publish_unique, payload, unique_key, if_waiting=if_waiting, window=window)
+        return self._run_blocking(publish, options)
 
     @overload
     def request[R](
@@ -131,30 +126,28 @@ class SyncPublisher[T]:
     def request(self, payload: T, reply: object, *, timeout: float = 30.0, **options: Unpack[PublishOptions]) -> object:
         """Publish `payload` and return the reply of its handler. See `Publisher.request`."""
         request: Callable[..., Coroutine[Any, Any, object]] = self._publisher.request
-        return self._run_blocking(request(payload, reply, timeout=timeout, **options), {})
+        return self._run_blocking(partial(request, payload, reply, timeout=timeout, **options), {})
 
-    def _run_blocking(self, publishing: Coroutine[Any, Any, Any], options: PublishOptions) -> Any:
-        """Run a publish to its end, and block the calling thread meanwhile.
+    def _run_blocking[R](self, publish: Callable[..., Coroutine[Any, Any, R]], options: PublishOptions) -> R:
+        """Run ``publish(**options)`` to its end, and block the calling thread meanwhile.
 
         It runs in the app's event loop, unless ``using=`` names the caller's own connection.
         """
         loop = self._loop
-        # A publish on the caller's own connection does not need the loop. A `HandlerTransaction` is not such a
+        using = with_thread_connection(options).get("using")
+        # A publish on the caller's own connection does not need the app's loop. A `HandlerTransaction` is not such a
         # connection.
-        is_on_own_connection = not isinstance(options.get("using"), HandlerTransaction | None)
-        error: Exception | None = None
+        is_on_own_connection = not isinstance(using, HandlerTransaction | None)
         if not is_on_own_connection and (loop is None or loop.is_closed()):
-            error = NotRunning(f"the app of the publisher of {self.name!r} does not run (any more)")
-        elif asyncio._get_running_loop() is not None:
-            error = RuntimeError(f"{self!r} would block the event loop that this runs in: await a Publisher instead")
-        if error is not None:
-            publishing.close()  # or Python would warn that it was never awaited
-            raise error
+            raise NotRunning(f"the app of the publisher of {self.name!r} does not run (any more)")
+        if asyncio._get_running_loop() is not None:
+            raise RuntimeError(f"{self!r} would block the event loop that this runs in: await a Publisher instead")
         with expose_caller_stack():  # so that a warning can name the caller's line
             if is_on_own_connection:
-                return run_in_this_thread(publishing)
+                needs_loop = self._publisher._needs_loop(using)
+                return run_in_this_thread(publish(**options), needs_loop)
             assert loop is not None
-            return run_in_loop(loop, publishing)
+            return run_in_loop(loop, publish(**options))
 
     def __repr__(self) -> str:
         return f"SyncPublisher({self.name!r})"

@@ -25,6 +25,7 @@ from streamfw.engine.assembly.enum_names import with_plain_names
 from streamfw.engine.assembly.findings import Findings
 from streamfw.engine.assembly.selection import SubscriberSelection
 from streamfw.engine.assembly.tables.table_locations import TableLocations
+from streamfw.engine.publishing.loop_need import LoopNeed
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.observe.tracing import BrokerFacts
@@ -119,14 +120,16 @@ def make_services(
     )
     has_timeouts = any(selection.apply_settings(declaration).timeout is not None for declaration in running)
     for name, broker in brokers.items():
+        middleware = publish_layers(app.publish_middleware, name, has_url=destinations[name].has_url)
         paths[name] = PublishPath(
             destinations[name],
             codec=app.codec,
-            middleware=publish_layers(app.publish_middleware, name, has_url=destinations[name].has_url),
+            middleware=middleware,
             around=app.observation.around_publishes(BrokerFacts(broker=name, system=system_of(broker))),
             connection=app.connection,
             inbox=app.inbox,
             caller_transaction=outbox.caller_transaction_finder(name),
+            needs_loop=LoopNeed(brokers.values(), has_middleware=bool(middleware)),
             has_timeouts=has_timeouts,
             jobs=None if jobs.keeper is None else jobs.keeper.sender,
             foreign_jobs=jobs.foreign_jobs.get(name),
