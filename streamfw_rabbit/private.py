@@ -5,12 +5,7 @@ that the user gets a clear error. The arguments of `PrivateParts` are the librar
 what fails without them, and the names per ``module:Class``, separated by spaces.
 """
 
-import aiormq
-
 from streamfw.brokerkit.private import PrivateParts
-
-# From 7.2.8 on, a task of the connection answers the server's close of a channel.
-_CLOSE_NAMES = "_Connection__close_confirmations" if hasattr(aiormq.Channel, "wait_last_write") else ""
 
 AIORMQ = PrivateParts(
     "aiormq",
@@ -18,7 +13,7 @@ AIORMQ = PrivateParts(
     "streamfw cannot read from RabbitMQ or write to it",
     {
         "aiormq:Connection": "_Connection__reader _on_reader_done channels closing connection_tune "
-        f"server_properties update_secret write_queue {_CLOSE_NAMES}",
+        "server_properties update_secret write_queue",
         "aiormq:Channel": "_get_frame _on_get_frame _read_content consumers create_future create_task lock "
         "rpc rpc_frames write_queue",
         "aiormq.connection:FrameReceiver": "reader",

@@ -20,7 +20,6 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final, cast
-from weakref import WeakValueDictionary
 
 import aiormq
 from aiormq.abc import ChannelFrame
@@ -39,6 +38,7 @@ from streamfw_rabbit.errors import (
 from . import frame_parser as _wire
 from .channel_base import BaseChannel, call_listener, run_shielded
 from .declaring_channel import DeclaringChannel
+from .quiet_connection import QuietConnection
 from .transport import SocketFactory
 
 log = logging.getLogger("streamfw.rabbit")
@@ -58,12 +58,6 @@ class WriteQueue:
     def __init__(self, queue: asyncio.Queue[ChannelFrame], tasks: Supervisor) -> None:
         self._queue = queue
         self._tasks = tasks
-        self._pending_close_ok: asyncio.Task[None] | None = None
-
-    @property
-    def has_pending_close_ok(self) -> bool:
-        """Whether a CloseOk still waits."""
-        return self._pending_close_ok is not None and not self._pending_close_ok.done()
 
     async def put(self, frame: ChannelFrame) -> None:
         await self._queue.put(frame)
@@ -71,7 +65,7 @@ class WriteQueue:
     def put_nowait(self, frame: ChannelFrame) -> None:
         method = frame.payload[7:11]  # the class id and method id, after the 7 bytes of the frame's header
         if method == _wire.CHANNEL_CLOSE_OK and self._queue.full():
-            self._pending_close_ok = self._tasks.spawn("confirming a close", self._queue.put(frame))
+            self._tasks.spawn("confirming a close", self._queue.put(frame))
         else:
             self._queue.put_nowait(frame)
 
@@ -87,7 +81,7 @@ class ServerConnection(ABC):
 
     def __init__(
         self,
-        connection: aiormq.Connection,
+        connection: QuietConnection,
         factory: SocketFactory,
         *,
         number: int,
@@ -118,8 +112,6 @@ class ServerConnection(ABC):
         self._protocol = protocol
         protocol.is_in_handshake = False
         self._last_channel_number = 0  # the channel number that was tried last
-        # The latest aiormq channel with each number, so that `is_free` can tell whether its close is complete.
-        self._latest_channels: WeakValueDictionary[int, aiormq.Channel] = WeakValueDictionary()
         self._number_lock = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[CloseReason] = self._loop.create_future()
@@ -140,16 +132,8 @@ class ServerConnection(ABC):
         """Register a channel with that number. It is not open yet."""
 
     def is_free(self, number: int) -> bool:
-        """Return whether a channel number can be used again.
-
-        If the server closes a channel, aiormq forgets the channel before our CloseOk is sent. The number is not free
-        until then.
-        """
-        # From 7.2.8 on, aiormq lists the numbers whose CloseOk is still to be sent. Before, `WriteQueue` knows.
-        if number in self.library.channels or number in getattr(self.library, "_Connection__close_confirmations", ()):
-            return False
-        last = self._latest_channels.get(number)
-        return last is None or (last.is_closed and not cast("WriteQueue", last.write_queue).has_pending_close_ok)
+        """Return whether a channel number can be used again."""
+        return number not in self.library.channels and not self.library.close_handshakes.is_pending(number)
 
     async def channel(self, *, confirms: bool = False, timeout: float = 10.0) -> BaseChannel:
         """Open a new channel. With `confirms`, it can be used for publishing.
@@ -213,7 +197,6 @@ class ServerConnection(ABC):
         """Register the channel with aiormq's connection."""
         channel.write_queue = cast("asyncio.Queue[ChannelFrame]", WriteQueue(self.library.write_queue, self.tasks))
         self.library.channels[channel.number] = channel
-        self._latest_channels[channel.number] = channel
         return channel
 
     async def _wait_for_free_number(self, doing: str) -> int:

@@ -17,8 +17,7 @@ Sharing a socket with aiormq has three consequences:
 - A frame of ours behind a Channel.Close or CloseOk is an error of the whole *connection* (504). aiormq closes channels
   by itself and shows that late. So a channel is marked as closed as soon as aiormq writes such a frame. Our buffered
   frames are sent before anything that aiormq writes.
-- A channel's sink exists from before its Channel.Open until its CloseOk. After that, the channel number can be used
-  again.
+- A channel's sink exists from before its Channel.Open until its CloseOk.
 """
 
 from __future__ import annotations
@@ -26,14 +25,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-import aiormq
-
 from streamfw_rabbit.errors import CloseReason
 
 from . import frame_parser as _wire
 from .channel import MUCH_DATA_BYTES, RawDelivery
 from .channel_base import BaseChannel, call_listener
 from .connection import ServerConnection
+from .quiet_connection import QuietConnection
 from .transport import SocketFactory, SocketProtocol
 
 _FAKE_HEARTBEAT_SECONDS: Final = 1.0
@@ -132,7 +130,7 @@ class FastChannel(BaseChannel):
 class FastConnection(ServerConnection):
     """A connection whose frequent frames bypass aiormq; see the top of the module."""
 
-    def __init__(self, connection: aiormq.Connection, factory: SocketFactory, **options: Any) -> None:
+    def __init__(self, connection: QuietConnection, factory: SocketFactory, **options: Any) -> None:
         super().__init__(connection, factory, **options)
         protocol = self._protocol
         writer = self.writer
@@ -242,10 +240,12 @@ class FastConnection(ServerConnection):
             return
         self._flush()
         for number, method in _wire.iter_methods(data):
-            if method in (_wire.CHANNEL_CLOSE, _wire.CHANNEL_CLOSE_OK):
+            if method == _wire.CHANNEL_CLOSE:
+                self.library.close_handshakes.record_close(number)
                 self._channel_ended(number, CloseReason("local"))
-                if method == _wire.CHANNEL_CLOSE_OK:
-                    self._parser.sinks.pop(number, None)
+            elif method == _wire.CHANNEL_CLOSE_OK:  # the server's Close has ended the channel already
+                self.library.close_handshakes.record_close_ok(number)
+                self._parser.sinks.pop(number, None)
             elif method in (_wire.CONNECTION_CLOSE, _wire.CONNECTION_CLOSE_OK):
                 self.mark_lost("the library closed the connection")
 

@@ -20,6 +20,7 @@ from pamqp.header import ContentHeader
 
 from . import properties as _content
 from .channel import Properties
+from .close_handshakes import CloseHandshakes
 
 _FRAME_HEADER: Final = struct.Struct(">BHI")  # type, channel, size of the payload
 _CONTENT_HEADER: Final = struct.Struct(">HHQ")  # class, weight, size of the body
@@ -56,10 +57,11 @@ def properties_of(header: ContentHeader) -> Properties:
 
 
 class FrameReader:
-    """Replaces aiormq's `FrameReceiver` once the connection is open."""
+    """Replaces aiormq's `FrameReceiver` once the connection is open. It records the closes that it reads."""
 
-    def __init__(self, reader: asyncio.StreamReader) -> None:
+    def __init__(self, reader: asyncio.StreamReader, close_handshakes: CloseHandshakes | None = None) -> None:
         self._reader = reader
+        self._close_handshakes = close_handshakes or CloseHandshakes()
 
     def __aiter__(self) -> FrameReader:
         return self
@@ -89,6 +91,10 @@ class FrameReader:
         else:
             if isinstance(frame, ContentHeader):
                 frame = ReceivedHeader(payload, frame.properties)
+            elif isinstance(frame, commands.Channel.Close):
+                self._close_handshakes.record_close(channel)
+            elif isinstance(frame, commands.Channel.CloseOk):
+                self._close_handshakes.record_close_ok(channel)
         return len(frame_header) + len(payload), channel, frame
 
 

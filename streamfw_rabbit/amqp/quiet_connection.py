@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 from weakref import WeakSet
 
@@ -21,6 +21,7 @@ import aiormq
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw_rabbit.errors import DRIVER_ERRORS
 
+from .close_handshakes import CloseHandshakes
 from .frame_reader import FrameReader
 
 
@@ -29,10 +30,15 @@ class QuietConnection(aiormq.Connection):
 
     owner: Supervisor
 
+    @cached_property
+    def close_handshakes(self) -> CloseHandshakes:
+        return CloseHandshakes()
+
     async def _Connection__reader(self, frame_receiver: Any) -> None:
         """Run aiormq's private read loop (hence the mangled name) with our `FrameReader`."""
         _log_filter.reader_tasks.add(asyncio.current_task())  # so that the filter recognizes this task's records
-        await super()._Connection__reader(FrameReader(frame_receiver.reader))  # type: ignore[misc]
+        frame_reader = FrameReader(frame_receiver.reader, self.close_handshakes)
+        await super()._Connection__reader(frame_reader)  # type: ignore[misc]
 
     def _on_reader_done(self, task: asyncio.Task[Any]) -> None:
         """Report an unexpected error of the reader, and keep aiormq from logging the end of the connection."""

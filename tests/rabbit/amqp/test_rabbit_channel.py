@@ -11,6 +11,8 @@ from typing import Any, cast
 import aiormq
 import pytest
 from aiormq.abc import ChannelFrame
+from pamqp import commands
+from pamqp.base import Frame
 
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerUnavailable
@@ -517,6 +519,28 @@ async def test_numbers_of_channels_are_used_again(rabbit: Rabbit, monkeypatch: p
                 await r.channel()
         await many[2].close()
         assert (await r.channel()).number == many[2].number
+        assert (r.ends, len(r.ups)) == ([], 1)
+
+
+@pytest.mark.parametrize("by", ["the server", "both sides"])
+async def test_a_channel_that_waits_for_a_number_survives_the_close_before_it(
+    rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch, by: str
+) -> None:
+    """It asks for the only number in every turn of the loop. A late CloseOk of the earlier channel would end it on our
+    side alone, and its number would stay in use for ever."""
+    monkeypatch.setattr("streamfw_rabbit.amqp.connection._FREE_NUMBER_POLL_SECONDS", 0)
+    async with rig(rabbit) as r:
+        monkeypatch.setattr(r.connection, "channel_max", 1)
+        async with r.supervisor.declarations() as earlier:
+            opening = asyncio.create_task(r.channel())
+            frames: list[Frame] = [commands.Basic.Ack(5)]  # the server refuses that unknown tag
+            if by == "both sides":
+                frames.append(commands.Channel.Close(200, "", 0, 0))
+            await earlier.write_queue.put(ChannelFrame.marshall(earlier.number, frames))
+            channel = await opening
+        await channel.qos(1)
+        await channel.close()
+        await r.queue()
         assert (r.ends, len(r.ups)) == ([], 1)
 
 
