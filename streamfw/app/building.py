@@ -75,7 +75,7 @@ def build_app(
 def _collect_declarations(handlers: Sequence[Callable[..., Any] | Router], builder: AppBuilder) -> list[Declaration]:
     """Return the declarations of all handlers. Report to `builder` each object that is not a marked handler."""
     collected: list[Declaration] = []
-    seen: list[object] = []
+    seen: dict[str, list[object]] = {}  # by name, because a handler may be unhashable
     for handler in handlers:
         if isinstance(handler, Router):
             collected.extend(handler.declarations())
@@ -88,10 +88,11 @@ def _collect_declarations(handlers: Sequence[Callable[..., Any] | Router], build
             builder.add_mistake("subscribers", mistake)
             continue
         name = getattr(handler, "__qualname__", None) or without_passwords(repr(handler))
-        if handler in seen:
+        namesakes = seen.setdefault(name, [])
+        if handler in namesakes:
             builder.add_mistake(name, "is given twice")
             continue
-        seen.append(handler)
+        namesakes.append(handler)
         marked = declarations(handler)
         if not marked:
             location = location_of(handler) if callable(handler) else ""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 from types import FunctionType
 from typing import Protocol
 
@@ -37,24 +38,49 @@ class _RunningApp(Protocol):
     _definition: AppDefinition
 
 
-def find_queue(definition: AppDefinition, handler: AnyHandler) -> HandlerQueue:
-    """Return the queue of a handler, for a publish of the app with this definition. See `FindQueue`."""
-    if isinstance(handler, type):
-        raise ValueError(f"{handler.__name__} is a class: publish to a handler or to the name of a queue")
-    own = _declarations_among(definition.handlers)
-    declared = _declarations_of(handler, own) or _foreign_declarations(handler)
-    if not declared and handler_process.CALL_PARENT is not None and import_mistake(handler) is None:
-        queue_in_parent: HandlerQueue = handler_process.CALL_PARENT(_find_queue_for_child, handler)
-        return queue_in_parent
-    if not declared:
-        raise unreachable_handler(handler, _why_unknown(handler))
-    queue = single_queue(handler, declared, definition.codec, definition.components)
-    for declaration in own:
-        # Only the servers may know which database has the table, and so its dead letters.
-        if isinstance(declaration.source, QueueTable) and declaration.listed_at == queue.name:
+class QueueFinder:
+    """A `FindQueue` for the app with this definition. It reads the app's handlers once, so it serves one build."""
+
+    def __init__(self, definition: AppDefinition) -> None:
+        self._definition = definition
+
+    @cached_property
+    def _declarations(self) -> list[Declaration]:
+        return _declarations_among(self._definition.handlers)
+
+    @cached_property
+    def _by_name(self) -> dict[str, list[Declaration]]:
+        """The declarations by the name of their handler, which may be unhashable."""
+        by_name: dict[str, list[Declaration]] = {}
+        for declaration in self._declarations:
+            by_name.setdefault(declaration.handler_name, []).append(declaration)
+        return by_name
+
+    @cached_property
+    def _tables(self) -> list[Declaration]:
+        return [declaration for declaration in self._declarations if isinstance(declaration.source, QueueTable)]
+
+    def __call__(self, handler: AnyHandler) -> HandlerQueue:
+        """Return the queue of a handler."""
+        if isinstance(handler, type):
+            raise ValueError(f"{handler.__name__} is a class: publish to a handler or to the name of a queue")
+        declared = _declarations_of(handler, self._by_name.get(name_of(handler), ())) or _foreign_declarations(handler)
+        if not declared and handler_process.CALL_PARENT is not None and import_mistake(handler) is None:
+            queue_in_parent: HandlerQueue = handler_process.CALL_PARENT(_find_queue_for_child, handler)
+            return queue_in_parent
+        if not declared:
+            raise unreachable_handler(handler, _why_unknown(handler))
+        queue = single_queue(handler, declared, self._definition.codec, self._definition.components)
+        # Only the servers may know which database has a table, and so its dead letters.
+        if any(declaration.listed_at == queue.name for declaration in self._tables):
             reason = f"it reads the dead letters of a table: publish to {queue.name!r} by name, with its broker="
             raise unreachable_handler(handler, reason)
-    return queue
+        return queue
+
+
+def find_queue(definition: AppDefinition, handler: AnyHandler) -> HandlerQueue:
+    """Return the queue of a handler, for a publish of the app with this definition. See `FindQueue`."""
+    return QueueFinder(definition)(handler)
 
 
 async def _find_queue_for_child(app: _RunningApp, handler: AnyHandler) -> HandlerQueue:

@@ -56,15 +56,20 @@ class Pumps:
         self._connections = connections
         self._solo = solo
         self._has_stored_pause = has_stored_pause
-        self.open: list[Pump] = []
+        self._open: dict[Pump, None] = {}  # an ordered set
         self.closing: dict[Pump, asyncio.Task[None]] = {}  # each with the task of its drain
         self.reopen_lock = asyncio.Lock()  # held while a subscriber resumes, so that it gets only one new pump
         self._close_counts: Counter[int] = Counter()  # the calls of `close_sources`, by the `id` of a subscriber
         self._context = copy_context()
 
+    @property
+    def open(self) -> list[Pump]:
+        """The pumps whose sources are open. Thread-safe."""
+        return list(self._open)
+
     def is_open(self, subscriber: BuiltSubscriber) -> bool:
         """Return whether the subscriber's source is open, and no pause has begun to close it."""
-        return subscriber.pump in self.open
+        return subscriber.pump in self._open
 
     def capture_context(self) -> None:
         """Keep the current context variables, which include those of the lifespan, for pumps that open later."""
@@ -96,14 +101,14 @@ class Pumps:
         await backoff.retry(
             subscriber.declaration.where, partial(self._connections.open_source, subscriber, subscriber.pump)
         )
-        self.open.append(subscriber.pump)
+        self._open[subscriber.pump] = None
         if subscriber.paused:  # An open source would keep messages, partitions or a queue from other processes.
             self.close_sources([subscriber])
 
     def start_opened(self, subscribers: Sequence[BuiltSubscriber]) -> None:
         """Start the pumps of these subscribers after `open_source`, except the paused ones."""
         self.close_sources([subscriber for subscriber in subscribers if subscriber.paused])
-        self.open = [subscriber.pump for subscriber in subscribers if not subscriber.paused]
+        self._open = {subscriber.pump: None for subscriber in subscribers if not subscriber.paused}
         for pump in self.open:
             pump.start()
 
@@ -115,7 +120,7 @@ class Pumps:
         if subscriber.paused or has_resumed_meanwhile:
             await pump.source.close()
         else:
-            self.open.append(pump)
+            self._open[pump] = None
             pump.start()
 
     async def reopen(self, subscriber: BuiltSubscriber) -> None:
@@ -153,7 +158,7 @@ class Pumps:
         subscriber.earlier = earlier_counters
         subscriber.paused_here = False
         subscriber.paused_everywhere = False
-        self.open.append(pump)
+        self._open[pump] = None
         pump.start()
 
     # -- closing
@@ -167,7 +172,7 @@ class Pumps:
         for subscriber in subscribers:
             self._close_counts[id(subscriber)] += 1
             if self.is_open(subscriber):
-                self.open.remove(subscriber.pump)
+                del self._open[subscriber.pump]
                 draining = drain(subscriber, self._built, self._connections.open, self._status.stopping, deadline)
                 task_name = f"pausing {subscriber.declaration.where}"
                 self.closing[subscriber.pump] = self._status.tasks.spawn(task_name, draining)

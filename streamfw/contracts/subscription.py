@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Hashable, Sequence
-from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, TypeAlias, TypeIs, runtime_checkable
 
 from streamfw.message import Headers
 from streamfw.message.delivery import Delivery
@@ -240,6 +240,11 @@ class Routed(Protocol):
 
         Raises `ValueError` for an invalid object, and `Unsupported` if only the server knows the rules.
         """
+
+
+def is_routed(source: object) -> TypeIs[Routed]:
+    """Return whether `source` is `Routed`. It skips the slow check of a protocol for a plain name, or for no source."""
+    return source is not None and type(source) is not str and isinstance(source, Routed)
 
 
 @runtime_checkable

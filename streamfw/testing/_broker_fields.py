@@ -6,9 +6,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from streamfw.broker import Routed, Subscription
+from streamfw.broker import Subscription
 from streamfw.config.brokers import schemes
 from streamfw.contracts.routing import ROUTING_KEY, routing_key_of
+from streamfw.contracts.subscription import is_routed
 from streamfw.errors import Unsupported
 from streamfw.memory.source import MemoryDelivery, MemorySource
 from streamfw.memory.store import StoredMessage
@@ -27,7 +28,7 @@ class Arrival(NamedTuple):
 
 def has_fields(url: str, subscription: Subscription) -> bool:
     """Return whether the messages of a subscription on the broker at `url` may have these fields in production."""
-    return url.lower().startswith(_SCHEMES_WITH_FIELDS) or isinstance(subscription.source, Routed)
+    return url.lower().startswith(_SCHEMES_WITH_FIELDS) or is_routed(subscription.source)
 
 
 class DeliveryWithFields(MemoryDelivery, gc=False, kw_only=True):
@@ -83,6 +84,6 @@ class SourceWithFields(MemorySource):
         """Return whether the name of a publish counts as an exchange, and not as the subscription's own queue."""
         source = self.subscription.source
         try:
-            return not isinstance(source, Routed) or source.route(name) is not None
+            return not is_routed(source) or source.route(name) is not None
         except Unsupported:  # no rules apply, so the message was published to the queue
             return False

@@ -32,7 +32,6 @@ from streamfw.broker import (
     Delivery,
     Exemption,
     Health,
-    Routed,
     Settlement,
     Source,
     Subscription,
@@ -45,6 +44,7 @@ from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 from streamfw.contracts.logs import Removed
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store.transactions import CallerTransactions
+from streamfw.contracts.subscription import is_routed
 from streamfw.errors import LeaseLost, NeedsTestApp, PublishError, Rejected, SettleError, Unsupported
 from streamfw.features.shared.options import Shared
 from streamfw.features.shared.source import SharedLogConnection
@@ -160,7 +160,7 @@ class FakeBroker(CallerTransactions, RoutesTables, MemoryBroker):
             yield from subscription.source.mistakes(subscription, has_journals=True)
         if isinstance(subscription.source, QueueTable):
             yield from subscription.source.mistakes(subscription)
-        if isinstance(source := subscription.source, Routed):
+        if is_routed(source := subscription.source):
             try:
                 source.route(subscription.name)
             except (ValueError, Unsupported) as error:

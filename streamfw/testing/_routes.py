@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from streamfw.broker import Route, Routed, Subscription
+from streamfw.contracts.subscription import is_routed
 from streamfw.errors import Unsupported
 from streamfw.message import Headers
 
@@ -31,7 +32,7 @@ class SubscriptionRoutes:
         """Add a subscription."""
         source = subscription.source
         self._candidates.clear()
-        if isinstance(source, Routed):
+        if is_routed(source):
             self._routed.append((subscription, source))
         else:
             self._by_name[subscription.name].append(subscription)

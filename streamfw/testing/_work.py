@@ -71,15 +71,17 @@ class ExpectedMessages:
         self._routes: dict[str, SubscriptionRoutes] = defaultdict(SubscriptionRoutes)  # by broker
 
     def add(self, recorder: SubscriberRecorder, earlier: Sequence[SentMessage]) -> None:
-        """Start expecting messages for a subscriber, which may have been added while the app runs.
+        """Start expecting messages for the last of the recorders, which may have been added while the app runs.
 
         `earlier` are the messages published so far. The subscriber is expected to get those with its name, unless a
         subscriber of that name has finished them already.
         """
         built = recorder.built
-        index = self._recorders.index(recorder)
+        index = len(self._recorders) - 1
         self._indexes[id(built.subscription)] = index
         self._routes[built.broker].add(built.subscription)
+        if not earlier:
+            return
         former = [other for other in self._recorders if other.built.subscription.name == built.subscription.name]
         finished_ids = {
             entry.message.message_id for other in former for entry in other.entries if entry.outcome is not None
@@ -128,7 +130,7 @@ class ExpectedMessages:
 
     def record_outcome(self, recorder: SubscriberRecorder, message: Message, outcome: Outcome) -> None:
         """Stop expecting one copy of `message`. Expect its retry or its dead letter instead, if there will be one."""
-        due_times = self._due_times[self._recorders.index(recorder), message.message_id]
+        due_times = self._due_times[self._indexes[id(recorder.built.subscription)], message.message_id]
         if due_times:
             due_times.remove(min(due_times))
         source = recorder.built.subscription.source

@@ -234,7 +234,8 @@ class TestApp(Observations):
             subscriber.make_plan = self._with_recording(recorder, subscriber.make_plan)
             dead_letter_targets.add((subscriber.broker, subscriber.subscription.dead_letter))
             self._recorders.append(recorder)
-            self._expected.add(recorder, self._publishes.arrived() if self._live else ())
+            if self._live:
+                self._expected.add(recorder, self._publishes.arrived())
 
         built.on_added = add_recorder  # for subscribers that are added while the app runs
         for subscriber in built.declared():

@@ -70,10 +70,12 @@ class SubscriberSelection:
         # True if no handler is the user's: there is none, or only those that a command such as ``capture`` has made.
         self._ignores_unknown = all(declaration.handler in list(COMMAND_HANDLERS) for declaration in declared)
         self._settings = settings
+        self._defaults = SubscriberSettings()
         self._findings = findings
 
     def _settings_of(self, declaration: Declaration) -> SubscriberSettings:
-        return self._settings.subscribers.get(short_name(declaration), SubscriberSettings())
+        by_name = self._settings.subscribers
+        return by_name.get(short_name(declaration), self._defaults) if by_name else self._defaults
 
     def is_enabled(self, declaration: Declaration) -> bool:
         """Return False if the configuration disables this subscriber."""
@@ -103,7 +105,9 @@ class SubscriberSelection:
         """
         configured = self.apply_settings(original)
         mistakes_in_code = option_mistakes(original)
-        for option, message in option_mistakes(configured, self.transactional_setting(configured)):
+        transactional = self.transactional_setting(configured)
+        is_unchanged = configured is original and transactional is None
+        for option, message in mistakes_in_code if is_unchanged else option_mistakes(configured, transactional):
             if (option, message) in mistakes_in_code:
                 self._findings.add_for_subscriber(configured, f"{option}: {message}")
             else:

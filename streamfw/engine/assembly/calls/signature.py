@@ -7,7 +7,7 @@ decides where each argument comes from. `provider_arguments` does the same for t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from streamfw.codec import Codec
@@ -69,7 +69,7 @@ def compile_call(
     body = choose_body_decoding(reader, codec, decoder)
     if reader.errors:
         raise ExceptionGroup(f"{where} cannot be called", reader.errors)
-    returns_value = any(part is not type(None) for part in return_types(handler))
+    returns_value = any(part is not type(None) for part in _return_types_in(reader.hints, handler))
     replies_null = answers and not batch and not returns_value
     return Compiled(
         call=generate_call(reader, body, by_keyword=call_with_providers is not None, sends_replies=replies_null),
@@ -98,9 +98,14 @@ def compile_call(
 def return_types(handler: Callable[..., Any]) -> tuple[Any, ...]:
     """Return the types in a handler's return annotation, except outcomes. A missing annotation counts as `Any`."""
     try:
-        returns = hints_of(function_of(handler)).get("return", Any)
+        hints = hints_of(function_of(handler))
     except Exception:  # The reader of the parameters reports annotations that cannot be evaluated.
         return (Any,)
+    return _return_types_in(hints, handler)
+
+
+def _return_types_in(hints: Mapping[str, object], handler: Callable[..., Any]) -> tuple[Any, ...]:
+    returns = hints.get("return", Any)
     if undefined_name_in(returns, function_of(handler)):
         return (Any,)
     return tuple(part for part in union_members(returns) if not (isinstance(part, type) and issubclass(part, Outcome)))

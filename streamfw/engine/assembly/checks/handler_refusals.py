@@ -36,7 +36,7 @@ def handler_refusals(declaration: Declaration, compiled: Compiled | None) -> Ite
     if compiled is not None:
         yield from ignored_constraints(declaration.handler, compiled)
         yield from _argument_of_schedule(declaration, compiled)
-    if all(option != "on_error" for option, _ in option_mistakes(declaration)):
+    if declaration.on_error and all(option != "on_error" for option, _ in option_mistakes(declaration)):
         yield from _async_rules(declaration)
 
 
@@ -47,18 +47,27 @@ def middleware_refusals(middleware: Sequence[object]) -> Iterator[str]:
             yield from unused_outcomes(layer)
 
 
-def unpublished_result_refusals(subscriber: Declaration, declared: Sequence[Declaration]) -> Iterator[str]:
+def inherited_targets_with_results(declared: Sequence[Declaration]) -> list[object]:
+    """Return each ``publishes=`` of a switch or a router for which one of its handlers returns something."""
+    targets: list[object] = []
+    for handler in (case for subscriber in declared for case in subscriber.per_handler()):
+        is_new = handler.publishes is not None and handler.publishes not in targets
+        if is_new and _inherits_publishes(handler) and _returns_value(handler):
+            targets.append(handler.publishes)
+    return targets
+
+
+def unpublished_result_refusals(subscriber: Declaration, inherited_targets: Sequence[object]) -> Iterator[str]:
     """Refuse ``publishes=`` for a handler that, by its annotation, returns nothing.
 
-    As an option of a switch or a router, it only needs one handler that returns something.
+    As an option of a switch or a router, it only needs one handler that returns something. `inherited_targets` is the
+    result of `inherited_targets_with_results`.
     """
     for handler in subscriber.per_handler():
         if handler.publishes is None or _returns_value(handler):
             continue
-        if _inherits_publishes(handler):
-            others = [case for other in declared for case in other.per_handler() if _inherits_publishes(case)]
-            if any(other.publishes == handler.publishes and _returns_value(other) for other in others):
-                continue
+        if _inherits_publishes(handler) and handler.publishes in inherited_targets:
+            continue
         yield (
             f"{handler.handler_name} has publishes={handler.publishes!r}, but by its annotation it returns nothing to "
             "publish: return the payload and annotate its type, or remove publishes="

@@ -13,8 +13,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from streamfw.broker import Broker, Routed
+from streamfw.broker import Broker
 from streamfw.config.brokers import schemes
+from streamfw.contracts.subscription import is_routed
 from streamfw.engine.assembly.own_classes import is_streamfw_object
 from streamfw.util.functions import location_of
 from streamfw.util.wildcards import has_wildcard_word, looks_like_pattern
@@ -77,17 +78,17 @@ def wildcard_refusals(declaration: Declaration, broker: Broker) -> Iterator[str]
 
 def wildcard_warnings(declaration: Declaration, broker: Broker) -> Iterator[str]:
     """Warn of the other signs of a pattern, such as ``%`` or ``+``. A program may mean those literally."""
-    where = f"{declaration.where} ({location_of(declaration.handler)})"
+    texts = []
     is_refused = has_wildcard_word(declaration.name)
     if _has_literal_name(declaration, broker) and _has_wildcard(declaration, broker) and not is_refused:
-        yield f"{where}: {_describe_literal_name(declaration, broker)}"
-    for literal in _literal_rules(declaration.source):
-        if not literal.is_certain:
-            yield f"{where}: {literal.text}"
+        texts.append(_describe_literal_name(declaration, broker))
+    texts += [literal.text for literal in _literal_rules(declaration.source) if not literal.is_certain]
+    for text in texts:
+        yield f"{declaration.where} ({location_of(declaration.handler)}): {text}"
 
 
 def _has_literal_name(declaration: Declaration, broker: Broker) -> bool:
-    return broker.literal_names and declaration.schedule is None and not isinstance(declaration.source, Routed)
+    return broker.literal_names and declaration.schedule is None and not is_routed(declaration.source)
 
 
 def _describe_literal_name(declaration: Declaration, broker: Broker) -> str:
@@ -99,7 +100,7 @@ def _describe_literal_name(declaration: Declaration, broker: Broker) -> str:
 
 def _literal_rules(source: object) -> Iterator[_LiteralRule]:
     """Yield each pattern, subject or binding key with a wildcard that its server does not know."""
-    if not isinstance(source, Routed):
+    if not is_routed(source):
         return
     # The core must not import a back end, so it goes by attributes: Kafka's `pattern`, NATS's `subject`, RabbitMQ's
     # bindings.

@@ -130,6 +130,7 @@ class ParameterReader:
         self._placeholders = placeholders  # those of the subscriber's template
         self.template_values: list[tuple[str, object]] = []  # the placeholders that parameters take, with their types
         self.provider_defaults: list[ProviderDefault] = []
+        self.hints: dict[str, Any] = {}  # the handler's evaluated annotations
         self.errors: list[BuildError] = []  # the mistakes in the signature
         self.warnings: list[str] = []  # likely mistakes, with which the handler still runs
         for parameter, hint in self._annotated_parameters():
@@ -213,6 +214,7 @@ class ParameterReader:
         bound_keywords = self.handler.keywords if isinstance(self.handler, functools.partial) else {}
         try:
             hints = hints_of(function_of(self.handler))
+            self.hints = hints
             parameters = [
                 parameter
                 for parameter in signature_of(self.handler).parameters.values()

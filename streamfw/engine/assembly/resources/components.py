@@ -30,14 +30,11 @@ __all__ = [
 
 def components_among(*lists: object) -> list[Component]:
     """Return each component once, in order. Other middleware is left out."""
-    components: list[Component] = []
+    by_id: dict[int, Component] = {}
     for entries in lists:
-        if not isinstance(entries, Sequence):  # this mistake is reported elsewhere
-            continue
-        for entry in entries:
-            if isinstance(entry, Component) and not any(entry is component for component in components):
-                components.append(entry)
-    return components
+        if isinstance(entries, Sequence):  # Any other type is reported elsewhere.
+            by_id |= {id(entry): entry for entry in entries if isinstance(entry, Component)}
+    return list(by_id.values())
 
 
 def component_uses(
@@ -50,10 +47,14 @@ def component_uses(
 
     `users` has each subscriber with its middleware and the components that fill its parameters.
     """
+    subscribers_by_id: dict[int, list[UsingSubscriber]] = {}
+    for subscriber, used in users:
+        for entry_id in {id(entry) for entry in used}:
+            subscribers_by_id.setdefault(entry_id, []).append(subscriber)
     for component in components:
         use = ComponentUse(
             brokers=brokers,
-            subscribers=tuple(subscriber for subscriber, used in users if any(entry is component for entry in used)),
+            subscribers=tuple(subscribers_by_id.get(id(component), ())),
             publishes=any(layer is component for layer in publish_middleware),
         )
         yield component, use

@@ -141,10 +141,11 @@ def unread_message_warnings(
             for destination in map(subscriber.destination_of, targets)
             if destination[1] != declaration.name  # (broker, name)
         ]
+    brokers_by_name: dict[str, list[str]] = {}
+    for declaration in declared:
+        brokers_by_name.setdefault(declaration.name, []).append(declaration.broker)
     for where, broker, name in dict.fromkeys(destinations):
-        if (
-            subscribed_on := [declaration.broker for declaration in declared if declaration.name == name]
-        ) and broker not in subscribed_on:
+        if (subscribed_on := brokers_by_name.get(name)) and broker not in subscribed_on:
             yield (
                 f"{where} publishes to {name!r} on broker {broker!r}, but the app subscribes to it only on "
                 f"{subscribed_on[0]!r}, so the messages may collect unread: write Publisher({name!r}, "

@@ -13,9 +13,9 @@ from functools import partial
 from typing import Any
 
 from streamfw.brokerkit.own_tables.options import QueueTable
-from streamfw.codec import JsonCodec, encoding_mistake
+from streamfw.codec import Codec, JsonCodec, MsgpackCodec, encoding_mistake
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.engine.assembly.calls.body_decoding import SourceDecoderLookup
+from streamfw.engine.assembly.calls.body_decoding import SharedDecoders, SourceDecoderLookup
 from streamfw.engine.assembly.calls.signature import compile_call, return_types
 from streamfw.engine.assembly.calls.switch_dispatch import TypeReader, type_reader
 from streamfw.engine.assembly.calls.wrappers import with_result_publishing
@@ -36,6 +36,11 @@ from streamfw.vocabulary.middleware import Call
 from streamfw.vocabulary.template import placeholders_in
 
 
+def _usable_codec(codec: Codec) -> Codec:
+    """Return `codec`, or the default if it is no codec. The check of the options reports that mistake."""
+    return codec if codec_mistake(codec) is None else JsonCodec()
+
+
 class HandlerCompiler:
     """Makes the innermost call of each subscriber: the handler with its arguments, and the use of its result.
 
@@ -50,6 +55,11 @@ class HandlerCompiler:
         self._services = services
         self._publishers = publishers
         self._targets = targets
+        self._app_codec = _usable_codec(services.app.codec)
+        # Only the decoders of the built-in codecs are known to have no state. A subclass may add some.
+        self._app_decoders = self._app_codec
+        if type(self._app_codec) in (JsonCodec, MsgpackCodec):
+            self._app_decoders = SharedDecoders(self._app_codec)
         self._findings = findings
 
     def compile(self, declaration: Declaration, database: str | None, decoder: SourceDecoderLookup) -> Compiled | None:
@@ -144,16 +154,14 @@ class HandlerCompiler:
         """Compile the handler for the place where it runs. If that fails, report the mistakes and return None."""
         app = self._services.app
         broker = self._services.brokers.get(declaration.broker)
-        codec = declaration.codec or app.codec
-        if codec_mistake(codec) is not None:  # The check of the options reports that mistake.
-            codec = JsonCodec()
+        codec = _usable_codec(declaration.codec) if declaration.codec else self._app_codec
         self._findings.add_for_subscriber(
             declaration, *placement_mistakes(declaration, is_transactional, codec, app.settings)
         )
         compile_for = partial(
             compile_call,
             declaration.handler,
-            codec,
+            codec if declaration.codec else self._app_decoders,
             declaration.where,
             batch=declaration.batch is not None,
             decoder=decoder,

@@ -5,11 +5,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cached_property
 
-from streamfw.broker import Routed
 from streamfw.contracts.broadcasts import is_broadcast
+from streamfw.contracts.subscription import is_routed
 from streamfw.engine.assembly.built_app import AppDeclaration
 from streamfw.engine.assembly.selection import SubscriberSelection
 from streamfw.outbox.tracked import Tracked
@@ -18,28 +19,71 @@ from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.template import shape_of, values_in
 
 
-def foreign_letter_refusals(
-    declaration: Declaration, declared: Sequence[Declaration], selection: SubscriberSelection
-) -> Iterator[str]:
-    """Refuse a configured subscriber of ``X.dead`` that states no group, if its app sends letters there.
+class Neighbours:
+    """Checks each subscriber against the `declared` ones. They are indexed once, so that the build stays linear."""
 
-    It looks like the handler of the app's own failures, but it gets those of all groups. Any stated group is accepted,
-    because a new group would miss the waiting dead letters, or handle all of them again.
-    """
-    if declaration.group is not None or is_broadcast(declaration.name):
-        return
-    neighbours = [other for other in declared if other.broker == declaration.broker]
-    # The groups that send their dead letters to its name, whatever that name is.
-    senders = {selection.group_of(other) for other in neighbours if other.listed_at == declaration.name}
-    for other in neighbours:
-        if _reads_letters_of(declaration, other) or (len(senders) > 1 and other.listed_at == declaration.name):
-            yield (
-                f"it gets the dead letters of all groups that read {other.name!r}, not only those of {other.where}, "
-                "and most brokers then remove them from `dlq list`. To collect all of them on purpose, write "
-                f"group={exact_text(selection.group_of(declaration))!r}, which keeps its waiting letters and its "
-                f"position. To act only on the failures of {other.handler_name}, give that subscriber on_dead_letter="
-            )
+    def __init__(self, declared: Sequence[Declaration], selection: SubscriberSelection, app: AppDeclaration) -> None:
+        self._declared = declared
+        self._selection = selection
+        self._app = app
+        self._templates = [declaration for declaration in declared if declaration.template is not None]
+
+    @cached_property
+    def _letter_senders(self) -> Mapping[tuple[str, str], Sequence[Declaration]]:
+        """The subscribers, by the broker and the name at which their dead letters end up."""
+        senders: dict[tuple[str, str], list[Declaration]] = {}
+        for declaration in self._declared:
+            if isinstance(listed_at := declaration.listed_at, str):  # A wrong type is reported elsewhere.
+                senders.setdefault((declaration.broker_name, listed_at), []).append(declaration)
+        return senders
+
+    @cached_property
+    def _unacknowledged_names(self) -> Sequence[str]:
+        """The names that the app tracks, although none of its subscribers acknowledges them."""
+        if _has_tracked(self._app.middleware):
+            return ()
+        trackers = [layer for layer in self._app.publish_middleware if isinstance(layer, Tracked)]
+        names = [name for tracker in trackers for name in tracker._names_acknowledged_here()]
+        acknowledging = [other for other in self._declared if _has_tracked(other.middleware)]
+        return [name for name in names if not any(_reads(other, name) for other in acknowledging)]
+
+    def foreign_letter_refusals(self, declaration: Declaration) -> Iterator[str]:
+        """Refuse a configured subscriber of ``X.dead`` that states no group, if its app sends letters there.
+
+        It looks like the handler of the app's own failures, but it gets those of all groups. Any stated group is
+        accepted, because a new group would miss the waiting dead letters, or handle all of them again.
+        """
+        if declaration.group is not None or is_broadcast(declaration.name):
             return
+        group_of = self._selection.group_of
+        senders = self._letter_senders.get((declaration.broker_name, declaration.name), ())
+        templates = self._templates if declaration.name.endswith(".dead") else ()
+        candidates = [*senders, *(other for other in templates if other.broker == declaration.broker)]
+        # Letters of several groups are mixed at its name, whatever that name is.
+        is_shared = len({group_of(other) for other in senders}) > 1
+        for other in candidates:
+            if is_shared or _reads_letters_of(declaration, other):
+                yield (
+                    f"it gets the dead letters of all groups that read {other.name!r}, not only those of "
+                    f"{other.where}, and most brokers then remove them from `dlq list`. To collect all of them on "
+                    f"purpose, write group={exact_text(group_of(declaration))!r}, which keeps its waiting letters and "
+                    f"its position. To act only on the failures of {other.handler_name}, give that subscriber "
+                    "on_dead_letter="
+                )
+                return
+
+    def untracked_reader_refusals(self, declaration: Declaration) -> Iterator[str]:
+        """Refuse a subscriber of a name that its app tracks, if none of the app's subscribers acknowledges that name.
+
+        Each message would be published again, and handled again, for ever.
+        """
+        for name in self._unacknowledged_names:
+            if _reads(declaration, name):
+                yield (
+                    f"the app tracks {name!r}, but none of its subscribers acknowledges it, so each message would be "
+                    "handled again and again: give one subscriber middleware=[tracked]. If a group of another app has "
+                    f"Tracked for it, write Tracked(.., acknowledged_elsewhere=[{name!r}])"
+                )
 
 
 def _reads_letters_of(reader: Declaration, other: Declaration) -> bool:
@@ -52,29 +96,6 @@ def _reads_letters_of(reader: Declaration, other: Declaration) -> bool:
     return reader.name == f"{other.name}.dead"
 
 
-def untracked_reader_refusals(
-    declaration: Declaration, declared: Sequence[Declaration], app: AppDeclaration
-) -> Iterator[str]:
-    """Refuse a subscriber of a name that its app tracks, if none of the app's subscribers acknowledges that name.
-
-    Each message would be published again, and handled again, for ever.
-    """
-    if _has_tracked(app.middleware):
-        return
-    acknowledging = [other for other in declared if _has_tracked(other.middleware)]
-    for layer in app.publish_middleware:
-        if not isinstance(layer, Tracked):
-            continue
-        for name in layer._names_acknowledged_here():
-            is_acknowledged = any(_reads(other, name) for other in acknowledging)
-            if _reads(declaration, name) and not is_acknowledged:
-                yield (
-                    f"the app tracks {name!r}, but none of its subscribers acknowledges it, so each message would be "
-                    "handled again and again: give one subscriber middleware=[tracked]. If a group of another app has "
-                    f"Tracked for it, write Tracked(.., acknowledged_elsewhere=[{name!r}])"
-                )
-
-
 def _has_tracked(middleware: object) -> bool:
     # Middleware of a wrong type is reported elsewhere.
     return isinstance(middleware, Sequence) and any(isinstance(layer, Tracked) for layer in middleware)
@@ -83,7 +104,7 @@ def _has_tracked(middleware: object) -> bool:
 def _reads(declaration: Declaration, name: str) -> bool:
     if declaration.template is not None:
         return bool(values_in(name, declaration.template))
-    if isinstance(declaration.source, Routed):
+    if is_routed(declaration.source):
         with suppress(ValueError):  # The source has a mistake, which its broker reports.
             if declaration.source.route(name) is not None:
                 return True
