@@ -158,8 +158,20 @@ def _without_child_process(subscriber: BuiltSubscriber, built: Built) -> Diagnos
         return None
     runs_in_children = any(handler.declaration.run_in == "process" for handler in subscriber.handlers)
     # Each of Django's tasks chooses for itself, so only a call shows that its queue needs a child.
-    waits_for_child = not processes.waiting_workers.isdisjoint(list(subscriber.pump.worker_pool.workers))
-    return Diagnosis("blocked", problem, False) if runs_in_children or waits_for_child else None
+    return Diagnosis("blocked", problem, False) if runs_in_children or _waits_for_child(subscriber, built) else None
+
+
+def _can_use_more_workers(subscriber: BuiltSubscriber, built: Built) -> bool:
+    """Return False for a relay, for a schedule, and for handlers that wait for a child or for SQLite's only lock."""
+    database = subscriber.transaction.database
+    if database is not None and built.brokers[database]._has_one_writer():
+        return False
+    return not (subscriber.internal or subscriber.declaration.schedule or _waits_for_child(subscriber, built))
+
+
+def _waits_for_child(subscriber: BuiltSubscriber, built: Built) -> bool:
+    processes = built.offload.processes
+    return processes is not None and not processes.waiting_workers.isdisjoint(list(subscriber.pump.worker_pool.workers))
 
 
 def _read_gauges(read: Callable[[], Mapping[str, float]]) -> dict[str, float]:
@@ -226,7 +238,7 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
     )
     pump: Pump | None = subscriber.pump
     # It has no open source. Find out why.
-    if run is None or pump not in run.pumps.open:
+    if run is None or pump is None or not run.pumps.is_open(subscriber):
         if subscriber.paused:
             if pump is not None:  # so that a reader can tell how much is handled right after the resume
                 totals = PumpCounters.sum((subscriber.earlier, pump.counters))
@@ -243,12 +255,13 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
             unreachable = Diagnosis("away", f"broker {subscriber.broker!r} has not been reached since the start", False)
             return msgspec.structs.replace(static, diagnosis=unreachable)
         return static
-    assert pump is not None
     diagnosis = _without_child_process(subscriber, built) or _diagnose(pump)
     health = owner_health(pump.source, pump.source.health)  # also covers the source's background tasks
     # The source knows no `Broker`, so it cannot name one in the commands that it suggests.
     health = replace(health, detail=with_program_name(with_broker(health.detail, broker)))
     diagnosis = replace(diagnosis, reason=with_program_name(with_broker(diagnosis.reason, broker)))
+    if diagnosis.too_few_workers and not _can_use_more_workers(subscriber, built):
+        diagnosis = replace(diagnosis, too_few_workers=0)
     if subscriber.paused_everywhere and diagnosis.ok:  # its last handlers run
         diagnosis = _group_paused_diagnosis(subscriber, built)
     counters = PumpCounters.sum((subscriber.earlier, pump.counters))  # `earlier`: its pumps before a pause

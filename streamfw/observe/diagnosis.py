@@ -78,6 +78,7 @@ class Diagnosis(msgspec.Struct, frozen=True):
     - `suspect`: the reason names a message that may have killed its process.
     - `in_transition`: the process starts or drains.
     - `slow`: the reason names a handler that has been running for long.
+    - `too_few_workers`: the subscriber's ``workers=``, if more would handle a backlog sooner. Otherwise 0.
     """
 
     state: State
@@ -88,6 +89,13 @@ class Diagnosis(msgspec.Struct, frozen=True):
     suspect: bool = False
     in_transition: bool = False
     slow: bool = False
+    too_few_workers: int = 0
+
+
+def is_only_working(diagnosis: Diagnosis) -> bool:
+    """Return whether handlers run, and the diagnosis names no failure, pause, limit or other obstacle."""
+    has_problem = diagnosis.failing or diagnosis.fails_all or diagnosis.suspect or not diagnosis.ok
+    return diagnosis.state in ("busy", "working") and not has_problem
 
 
 class WaitingRetry(msgspec.Struct, frozen=True, kw_only=True):
@@ -230,10 +238,13 @@ def diagnose_group(
     if claims_diagnosis is not None and diagnosis.state == "working" and not diagnosis.suspect:
         diagnosis = claims_diagnosis
     # Step 3: name a message that was being handled during several crashes.
-    if not queue.crashes or diagnosis.suspect:
-        return diagnosis
-    crashes = f"message {one_line(queue.crashed)} was running during {queue.crashes} crashes"
-    return msgspec.structs.replace(diagnosis, reason=f"{crashes}; {diagnosis.reason}", suspect=True)
+    if queue.crashes and not diagnosis.suspect:
+        crashes = f"message {one_line(queue.crashed)} was running during {queue.crashes} crashes"
+        diagnosis = msgspec.structs.replace(diagnosis, reason=f"{crashes}; {diagnosis.reason}", suspect=True)
+    # Step 4: more workers help only if every process that runs handlers needs them.
+    counts = [process.too_few_workers for process in process_diagnoses if is_only_working(process)]
+    too_few_workers = min(counts, default=0) if is_only_working(diagnosis) else 0
+    return msgspec.structs.replace(diagnosis, too_few_workers=too_few_workers)
 
 
 def _shows_no_reader(queue: QueueStatus, broker_diagnosis: Diagnosis) -> bool:

@@ -9,16 +9,18 @@ import sqlite3
 import sys
 import zlib
 from contextlib import AsyncExitStack, closing, suppress
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 from streamfw import App, Backoff, __version__, subscriber
 from streamfw.app import process_report
+from streamfw.cli import status as status_command
 from streamfw.dashboard.process_watcher import ThisProcess
-from streamfw.engine.runtime import blocked_messages
+from streamfw.engine.runtime import blocked_messages, fetcher, worker_demand
 from streamfw.errors import Blocked
-from streamfw.observe import stored_reports
+from streamfw.observe import findings, stored_reports
 from tests.dashboard.kit import text_of, visiting
 from tests.helpers import eventually
 from tests.services.pgbouncer import pgbouncer
@@ -347,3 +349,38 @@ async def test_a_queue_with_quick_handlers_is_working_and_has_a_consumer(url, mo
         assert "Consumer last seen" not in text_of(await visitor.get(page.url))
         (queue,) = [row for row in json.loads(await status(app, "--json")) if row["group"]]
         assert (queue["state"], queue["unread"]) == ("working", 0)
+
+
+@on_databases
+@pytest.mark.slow
+async def test_a_late_queue_whose_workers_wait_names_the_option(url, kind, monkeypatch):
+    monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.02)
+    monkeypatch.setattr(worker_demand, "time", SimpleNamespace(process_time=lambda: 0.0))
+    monkeypatch.setattr(status_command, "finding_of", partial(findings.finding_of, late_seconds=0.0))
+    # A loaded machine can keep the workers from their handlers, or make one call slow.
+    monkeypatch.setattr(worker_demand, "_MIN_SATURATED_SHARE", 0.01)
+
+    async def ship(order: int) -> None:
+        await asyncio.sleep(0.05)
+
+    async def bill(order: int) -> None:
+        await asyncio.sleep(0.05)
+
+    handlers = subscriber("orders")(ship), subscriber("bills", transactional=True)(bill)
+
+    def advised_queues(text):
+        return set(re.findall(r"(\w+) \(shop\) is behind[^()]*? with workers=1 ", " ".join(text.split())))
+
+    async def are_named(read):
+        return advised_queues(await read()) == ({"orders"} if kind == "sqlite" else {"orders", "bills"})
+
+    observer = App(*handlers, name="shop", broker=url)
+    async with App(*handlers, name="shop", broker=url).running() as app, visiting(observer, late=0.001) as visitor:
+
+        async def overview():
+            return text_of(await visitor.get("/"))
+
+        for name in ("orders", "bills"):
+            await app.publish_many(name, range(2000))
+        await eventually(partial(are_named, partial(status, observer)))
+        await eventually(partial(are_named, overview))

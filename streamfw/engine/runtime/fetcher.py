@@ -30,6 +30,7 @@ from .prefetch_release import PrefetchRelease
 from .pump_lifecycle import Lifecycle
 from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
+from .worker_demand import WorkerDemand
 from .worker_pauses import WorkerPauses
 
 STABLE_AFTER_SECONDS = 30.0  # seconds until a reopened source counts as healthy
@@ -125,6 +126,7 @@ class Fetcher:
         self._handover = handover
         self._budget = parts.budget
         self._counters = parts.counters
+        self.worker_demand = WorkerDemand(plan, parts)
         self._last_seen = (0, plan.clock())  # the count of fetched messages, and the time when a tick first saw it
         # Whether retries wait, and a worker was idle until the current fetch returned. The prefetch does not shrink
         # then.
@@ -252,6 +254,7 @@ class Fetcher:
         self._handover.record_tick(TICK_SECONDS if in_flight else math.inf)
         if self._counters.fetched != self._last_seen[0]:
             self._last_seen = self._counters.fetched, self._plan.clock()
+        self.worker_demand.record_tick()
         self._parts.checks.postponed.prune()  # Forget the postponed deliveries that are due or lost.
         self._adapt_prefetch()
         self._prefetch_release.release_excess()
