@@ -38,6 +38,7 @@ from .admin.removal import GroupRemoval
 from .admin.server_checks import require_usable
 from .client import RedisClient, Script
 from .consume.channel import Channel, ChannelSource
+from .consume.idle_groups import IdleGroups
 from .consume.scripts import CREATE_GROUP, FIRST_GROUPS
 from .consume.source import StreamSource
 from .consume.standby import StandbySources
@@ -76,6 +77,7 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
         self._watcher = StreamWatcher(self._client, self._background_tasks)  # wakes idle sources when entries arrive
         # Wakes the sources that leave new entries to other processes.
         self._standby = StandbySources(self._client, self._background_tasks)
+        self._idle_groups = IdleGroups(self._client, self._background_tasks, settings.poll)  # polls for idle sources
         # In a cluster, warns of another client's stream that has one of our names but lies in another slot.
         self._outside_streams = OutsideStreams(self._client, self._background_tasks) if self._client.cluster else None
         self._sources: list[StreamSource | ChannelSource] = []  # the open ones
@@ -159,7 +161,9 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
         if isinstance(subscription.source, Channel):
             source = ChannelSource(self._client, subscription, self._settings.command_timeout, self.forget_source)
         else:
-            source = StreamSource(self, self._client, self._watcher, self._standby, subscription, self._settings)
+            source = StreamSource(
+                self, self._client, self._watcher, self._standby, self._idle_groups, subscription, self._settings
+            )
         self._sources.append(source)
         try:
             await source.start()

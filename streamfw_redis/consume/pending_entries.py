@@ -203,6 +203,15 @@ class PendingEntries:
             self._all_groups, self._streamfw_groups, self.other_processes, server_time_ms = findings
             self._clock_offset_ms = server_time_ms - sent_at_ms
 
+    def idle_check_keys(self) -> tuple[bytes, ...]:
+        """Return this consumer's keys for `scripts.CHECK_IDLE`."""
+        stream, own, members, _, _, _, later, own_later, _ = self._script_keys
+        return stream, own, members, later, own_later
+
+    def idle_check_arguments(self, last_id: bytes) -> tuple[Argument, ...]:
+        """Return this consumer's arguments for `scripts.CHECK_IDLE`. `last_id` is the group's last delivered id."""
+        return self._group, self._consumer, self._presence_ms, len(self._all_groups), last_id
+
     async def leave(self) -> None:
         """Release all entries, and remove the consumer."""
         ids_and_due_times: list[Argument] = []

@@ -358,6 +358,40 @@ return answer
 """
 )
 
+# Polls for several idle consumers at once. Returns the indexes, from 0, of those for which `SWEEP` or `CLAIM` may have
+# work. Records that the others are present.
+# Unlike the other scripts, it has five keys per consumer: the shared stream, the own stream, the members, and the
+# delayed entries of both streams. Argument 1 is the time within which a delayed entry counts as work. Five arguments
+# per consumer follow: its group, its name, how long it counts as present, and what its last poll has seen: the number
+# of groups of the shared stream, and the last delivered id.
+CHECK_IDLE: Final = Script(
+    GROUP_LUA
+    + """
+local soon, with_work = now + ARGV[1], {}
+local function is_idle(later, own_later, group_count, last_id)
+  local groups, is_unchanged = groups_of(STREAM), false
+  for _, one in ipairs(groups) do
+    if one.name == group then is_unchanged = one.pending == 0 and one['last-delivered-id'] == last_id end
+  end
+  return is_unchanged and #groups == group_count
+    and #call('XRANGE', STREAM, '(' .. last_id, '+', 'COUNT', 1) == 0
+    and pcall('XPENDING', OWN, group)[1] == 0 and call('XLEN', OWN) == 0
+    and (call('EXISTS', later, own_later) == 0
+      or call('ZCOUNT', later, '-inf', soon) + call('ZCOUNT', own_later, '-inf', soon) == 0)
+end
+for at = 1, #ARGV - 1, 5 do
+  STREAM, OWN, MEMBERS, group, me = KEYS[at], KEYS[at + 1], KEYS[at + 2], ARGV[at + 1], ARGV[at + 2]
+  local epoch, lease = member(me)
+  if epoch and is_idle(KEYS[at + 3], KEYS[at + 4], tonumber(ARGV[at + 4]), ARGV[at + 5]) then
+    alive(epoch, lease, ARGV[at + 3])
+  else
+    table.insert(with_work, (at - 1) / 5)
+  end
+end
+return with_work
+"""
+)
+
 # For the check whether a subscriber is stalled. Changes nothing. Arguments: whether it is ordered, and how many entries
 # of each kind to read.
 # Returns the ids and delivery counts of entries that a claim would get: released and expired ones, delayed ones that

@@ -13,11 +13,12 @@ subscriber's ``max_bytes`` is only an estimate.
 **Waiting.** An idle source waits for the `StreamWatcher`, whose blocking ``XREAD`` claims nothing. So no lease runs
 while it waits. A new entry wakes all idle processes, which *race* to claim it. A source that keeps losing waits for the
 `StandbySources` instead, which check less often. A poll finds everything else: entries that other processes have
-delayed or left behind.
+delayed or left behind. After a poll that finds nothing, the source *rests*, and `IdleGroups` polls for it.
 """
 
 from __future__ import annotations
 
+import random
 import time
 from collections.abc import Collection, Hashable, Sequence
 from typing import TypeAlias, cast
@@ -34,6 +35,7 @@ from streamfw_redis.layout import parse_entry, to_text
 from streamfw_redis.settings import Settings
 
 from . import scripts
+from .idle_groups import IdleGroup, IdleGroups
 from .pending_entries import ClaimedEntry, PendingEntries
 from .standby import LOSSES_UNTIL_STANDBY, MAX_STANDBY_POLLS, StandbySources
 from .watcher import StreamWatcher, positions_of
@@ -41,6 +43,9 @@ from .watcher import StreamWatcher, positions_of
 # How long plain reads follow a run of the claim script.
 _PLAIN_READ_SECONDS = 0.1
 _SCRIPT_BATCH_IN_BACKLOG = 16  # entries that the script claims between two such periods
+# A source that rests still polls by itself after so many polls, for upkeep that is not urgent, such as trimming.
+_MAX_RESTING_POLLS = 60
+_MAX_RESTING_SECONDS = 60.0
 _DUE_SAMPLE_SIZE = 20  # entries of each kind that the check for a stall reads
 _NewEntry: TypeAlias = tuple[bytes, list[bytes]]  # id and fields
 # The arguments of `StreamClaims._parse` after the claim.
@@ -60,7 +65,8 @@ class StreamClaims(Claims[ClaimedEntry]):
         super().__init__(context)
         self._pending = pending
         self._poll_seconds = poll
-        self._sweep_at = 0.0  # monotonic time of the next `scripts.SWEEP`
+        self.sweep_at = 0.0  # monotonic time of the next `scripts.SWEEP`
+        self.has_swept = False  # in the last claim by the script
         self._is_ordered = context.subscription.ordered_by is not None
         self.idle_hint: tuple[int, Sequence[bytes]] | None = None
         self.has_gap = False
@@ -105,9 +111,10 @@ class StreamClaims(Claims[ClaimedEntry]):
         """
         pending = self._pending
         now = time.monotonic()
-        if now >= self._sweep_at:
+        self.has_swept = now >= self.sweep_at
+        if self.has_swept:
             await pending.sweep()
-            self._sweep_at = now + min(0.9 * self._poll_seconds, 1.0)
+            self.postpone_sweep()
         self.plain_until = now + _PLAIN_READ_SECONDS  # set before the await, so that a `wake` during it can reset it
         async with pending.claim_lock:
             reply = await pending.run(
@@ -118,6 +125,10 @@ class StreamClaims(Claims[ClaimedEntry]):
         self._has_small_backlog = bool(only_small_follow) and len(new_entries) == want and not self._is_ordered
         self.plain_until *= self._has_small_backlog  # times False is 0: no plain reads without a backlog
         return repeated, new_entries
+
+    def postpone_sweep(self) -> None:
+        """Record that there is nothing to sweep now. The next poll sweeps again."""
+        self.sweep_at = time.monotonic() + min(0.9 * self._poll_seconds, 1.0)
 
     def _parse_new(self, claim: Claim, new_entries: Sequence[_NewEntry]) -> list[ClaimedEntry]:
         """Return new entries as deliveries.
@@ -209,11 +220,14 @@ class StreamSource(TableSource[ClaimedEntry]):
         client: RedisClient,
         watcher: StreamWatcher,
         standby: StandbySources,
+        idle_groups: IdleGroups,
         subscription: Subscription,
         settings: Settings,
     ) -> None:
         self._watcher = watcher
         self._standby = standby
+        self._idle_groups = idle_groups
+        self._idle_group: IdleGroup | None = None  # while the source rests
         in_flight: OpenRows[ClaimedEntry] = OpenRows()
         self._pending = PendingEntries(client, subscription, settings, in_flight)
         self._last_ids: Sequence[bytes] = ()  # the group's last delivered ids, as the last claim has seen them
@@ -248,6 +262,7 @@ class StreamSource(TableSource[ClaimedEntry]):
         """Return True after a wake-up, or if a poll is due. Otherwise wait for either, and return False."""
         await self._clean_up_lost_rows()
         if self._timing.begin_claim_if_due():
+            self._end_rest()
             return True
         await self._wait_for_wakeup(self._timing.poll_at)
         return False
@@ -276,9 +291,40 @@ class StreamSource(TableSource[ClaimedEntry]):
             should_race = self._lost_races < LOSSES_UNTIL_STANDBY and time.monotonic() >= self._standby_until
             if should_race and self._watcher.can_cover(self.wake):
                 self._watcher.watch(self.wake, positions)
+                if not claimed.found_rows and self._may_rest() and self._watcher.is_reading(positions):
+                    self._rest(last_ids[0])
             else:
                 self._watcher.forget(self.wake)
                 self._standby.add(self._race_again, positions)
+
+    def _may_rest(self) -> bool:
+        """Return whether this process has no reason of its own to poll, after a claim that has found nothing."""
+        is_poll_early = self._timing.poll_at < self._timing.claimed_at + self._poll_seconds
+        has_rows = bool(self.in_flight.rows or self._rows_to_skip() or self._outcomes.late_successes)
+        must_release = bool(self._lost_rows.unstarted or self._lost_rows.interrupted or self._claimer.abandoned)
+        return self._claimer.has_swept and not (is_poll_early or has_rows or must_release or self._lost_races)
+
+    def _rest(self, last_id: bytes) -> None:
+        """Leave the next polls to `IdleGroups`, until a claim begins."""
+        seconds = min(_MAX_RESTING_POLLS * self._poll_seconds, _MAX_RESTING_SECONDS)
+        self._timing.poll_at += seconds * random.uniform(0.7, 1.0)  # so that the sources do not poll in step
+        self._idle_group = IdleGroup(
+            self._pending.idle_check_keys(),
+            self._pending.idle_check_arguments(last_id),
+            on_idle=self._claimer.postpone_sweep,  # so that a new entry need not wait for a sweep
+            on_work=self._poll_now,
+        )
+        self._idle_groups.add(self._idle_group)
+
+    def _end_rest(self) -> None:
+        if self._idle_group is not None:
+            self._idle_groups.discard(self._idle_group)
+            self._idle_group = None
+
+    def _poll_now(self) -> None:
+        self._claimer.sweep_at = 0.0
+        self._timing.poll_at = 0.0
+        self._timing_changed()
 
     def _record_race(self, last_ids: Sequence[bytes], has_claimed: bool) -> None:
         """Count a lost race if the group has moved on, although this claim got nothing.
@@ -315,6 +361,10 @@ class StreamSource(TableSource[ClaimedEntry]):
             deliveries = [*deliveries, *self.in_flight.lose_all()]
             self._claimer.has_gap = True
         super().drop_lost(deliveries)
+
+    def _stop_claiming(self) -> None:
+        self._end_rest()
+        super()._stop_claiming()
 
     async def _stop_tasks(self) -> None:
         self._watcher.forget(self.wake)

@@ -89,13 +89,16 @@ class StreamWatcher:
         self._positions[wake] = positions
         self._woken.discard(wake)
         self._tasks.repeat("waiting for entries", self._run)
-        reading = self._read_positions
-        now = time.monotonic()
         # No read is under way, or it is about to end. The next one has these positions.
-        if not reading or (self._is_ringing and now < self._rung_at + _BELL_TTL):
+        if not self._read_positions or (self._is_ringing and time.monotonic() < self._rung_at + _BELL_TTL):
             return
-        if any(stream not in reading or reading[stream] > position for stream, position in positions.items()):
+        if not self.is_reading(positions):
             self._end_read()
+
+    def is_reading(self, positions: StreamPositions) -> bool:
+        """Return whether the read that is under way returns an entry behind any of these positions."""
+        reading = self._read_positions
+        return all(stream in reading and reading[stream] <= position for stream, position in positions.items())
 
     def _end_read(self) -> None:
         """Ring the bell, so that the blocking read returns and is sent again with the current positions."""
