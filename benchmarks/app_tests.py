@@ -7,6 +7,7 @@ either declared anew in each test, or declared once, as at the level of a module
 from __future__ import annotations
 
 import asyncio
+import gc
 import statistics
 import sys
 import time
@@ -90,6 +91,7 @@ def cpu_per_test[A](declare: Callable[[int], A], run_test: Callable[[A], None], 
     """Return the median of the tests after the first, in milliseconds."""
     shared = declare(size)
     run_test(shared)
+    gc.collect()  # the garbage of the previous side
     rounds = []
     for _ in range(max(MIN_ROUNDS, SUBSCRIBERS_PER_SIZE // size)):
         handled.clear()

@@ -200,7 +200,8 @@ def _load_factory(path: str, scheme: str, entry_point: Any) -> Any:
         ) from error
 
 
-def _option_types(factory: Any) -> dict[str, Any]:
+@lru_cache(maxsize=64)  # Each test of an app makes its brokers again, and evaluating annotations is slow.
+def _option_types(factory: Any) -> Mapping[str, Any]:
     """Return the options of a broker with their types: the keyword parameters of its constructor."""
     constructor = factory.__init__ if inspect.isclass(factory) else factory
     try:

@@ -73,9 +73,11 @@ async def test_no_function_is_called_for_each_pair_of_subscribers(new_app):
 
 
 async def test_equal_work_is_done_once_for_all_subscribers():
-    await calls_of_a_test(plain(1))
+    await calls_of_a_test(plain(1))  # fills the caches of the process
+    one = await calls_of_a_test(plain(1))
     calls = await calls_of_a_test(plain(5))
     assert calls["JsonCodec.decoder"] == 1
+    assert calls["_models_in"] == one["_models_in"] > 0
     assert calls["hints_of"] == 5
     assert calls["option_mistakes"] == 5
     assert [name for name in calls if name.endswith((": compile", ": exec"))] == []

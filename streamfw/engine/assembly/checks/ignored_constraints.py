@@ -22,17 +22,35 @@ from streamfw.util.signatures import signature_of
 _CONSTRAINTS_OF_META: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 
 
-def ignored_constraints(handler: Callable[..., object], compiled: Compiled) -> Iterator[str]:
-    """Yield a refusal for each such parameter of a handler, and for each such field of its body."""
+class IgnoredConstraints:
+    """Checks the handlers of one build. It reads each class of bodies once."""
+
+    def __init__(self) -> None:
+        self._by_body_class: dict[type, list[str]] = {}
+
+    def refusals(self, handler: Callable[..., object], compiled: Compiled) -> list[str]:
+        """Return a refusal for each such parameter of a handler, and for each such field of its body."""
+        body = compiled.body
+        if not isinstance(body, type):
+            return [*_of_parameters(handler, compiled), *_of_fields(body)]
+        if body not in self._by_body_class:
+            self._by_body_class[body] = list(_of_fields(body))
+        return [*_of_parameters(handler, compiled), *self._by_body_class[body]]
+
+
+def _of_parameters(handler: Callable[..., object], compiled: Compiled) -> Iterator[str]:
     if not hasattr(handler, "raw_function"):  # pydantic's `validate_call` applies the defaults itself
         for name, parameter in signature_of(handler).parameters.items():
             yield from _check_default(f"parameter {name!r}", name, parameter.default, name != compiled.body_parameter)
     for provider, name, default, is_passed in compiled.provider_defaults:
         yield from _check_default(f"parameter {name!r} of provider {provider}", name, default, is_passed)
-    for cls in classes_for_msgspec(compiled.body):
+
+
+def _of_fields(body: object) -> Iterator[str]:
+    for cls in classes_for_msgspec(body):
         for name, default in _field_defaults(cls).items():
             yield from _check_default(f"field {name!r} of {cls.__name__}", name, default, True, "msgspec.Meta")
-    for model, name, part in metadata_in_models(compiled.body):
+    for model, name, part in metadata_in_models(body):
         if (isinstance(part, msgspec.Meta) or _is_field_of_v1(part)) and _is_constraint(part):
             library = "msgspec.Meta" if isinstance(part, msgspec.Meta) else "pydantic.v1.Field"
             advice = "remove it, and write pydantic.Field(..)"

@@ -15,6 +15,7 @@ import typing
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
@@ -40,11 +41,14 @@ def marker_in(hint: object, default: object, *class_names: str) -> Any:
     Return None if there is none.
     """
     for candidate in (default, *reversed(split_markers(hint)[1])):
-        if any(
-            f"{base.__module__.partition('.')[0]}.{base.__name__}" in class_names for base in type(candidate).__mro__
-        ):
+        if not _base_names(type(candidate).__mro__).isdisjoint(class_names):
             return candidate
     return None
+
+
+@lru_cache(maxsize=256)
+def _base_names(bases: tuple[type, ...]) -> frozenset[str]:
+    return frozenset(f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in bases)
 
 
 def dependency_in(hint: object, default: object = None) -> Any:
