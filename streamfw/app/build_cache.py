@@ -21,12 +21,14 @@ from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import ConfigError
 from streamfw.util.locks import SetupLock
-from streamfw.vocabulary.handler_queue import FindQueue, HandlerQueue
+from streamfw.vocabulary.handler_queue import HandlerQueue
 from streamfw.vocabulary.handler_types import AnyHandler
 
+from .definition import AppDefinition
+from .handler_lookup import QueueFinder
 from .sandbox import SandboxState
 
-_MAX_CACHED_HANDLERS: Final = 1000  # more means that the program makes a handler per publish
+_MAX_FOREIGN_HANDLERS: Final = 1000  # in the cache. More means that the program makes a handler per publish
 
 
 class BuildCache:
@@ -42,6 +44,7 @@ class BuildCache:
         self.built: Built | None = None  # None before the first build, and after a change
         self.tables_in_store = frozenset[str]()  # see `rebuild_with_tables_in_store`
         self.handler_queues: dict[object, HandlerQueue] = {}  # of the handlers that publishes have named
+        self._queue_finder: QueueFinder | None = None
         self.change_count = 0  # a test's copy of the app is outdated when this number has grown
         self._is_pinned = False
         self._is_outdated = False  # the app has changed while its build was pinned
@@ -79,16 +82,20 @@ class BuildCache:
             self.built = built
         return built
 
-    def get_queue(self, handler: AnyHandler, find: FindQueue) -> HandlerQueue:
-        """Return the cached queue of a handler, or cache what `find` returns. It takes no lock."""
+    def get_queue(self, handler: AnyHandler, definition: AppDefinition) -> HandlerQueue:
+        """Return the cached queue of a handler, or find it for the app with this definition. It takes no lock."""
         queues = self.handler_queues
         # Each access makes a new bound method, and other callable objects may be unhashable. The entry keeps its
         # handler alive, so no other object gets that id.
         key = handler if isinstance(handler, MethodType) else id(handler)
         queue = queues.get(key)
         if queue is None:
-            queue = find(handler)
-            if len(queues) < _MAX_CACHED_HANDLERS:
+            finder = self._queue_finder
+            if finder is None:
+                finder = QueueFinder(definition)
+                self._queue_finder = finder
+            queue = finder(handler)
+            if len(queues) < finder.handler_count + _MAX_FOREIGN_HANDLERS:
                 queues[key] = queue
         return queue
 
@@ -99,6 +106,7 @@ class BuildCache:
         with self.lock.here():
             self.change_count += 1
             self.handler_queues = {}  # A copy of this cache may share the former dict.
+            self._queue_finder = None
             self._is_outdated = self._is_pinned
             if not self._is_pinned:
                 self.built = None
@@ -151,5 +159,6 @@ class BuildCache:
         """Return a cache for a copy of the app. It has the same settings, its own lock, and neither build nor pin."""
         cache = copy.copy(self)
         cache.lock = SetupLock()
+        cache._queue_finder = None  # It reads the definition of the original.
         cache.reset(built=None)
         return cache

@@ -39,7 +39,7 @@ class _RunningApp(Protocol):
 
 
 class QueueFinder:
-    """A `FindQueue` for the app with this definition. It reads the app's handlers once, so it serves one build."""
+    """A `FindQueue` for the app with this definition. It reads the handlers once, so a changed app needs a new one."""
 
     def __init__(self, definition: AppDefinition) -> None:
         self._definition = definition
@@ -59,6 +59,11 @@ class QueueFinder:
     @cached_property
     def _tables(self) -> list[Declaration]:
         return [declaration for declaration in self._declarations if isinstance(declaration.source, QueueTable)]
+
+    @property
+    def handler_count(self) -> int:
+        """At least the number of the app's own handlers."""
+        return len(self._declarations)
 
     def __call__(self, handler: AnyHandler) -> HandlerQueue:
         """Return the queue of a handler."""

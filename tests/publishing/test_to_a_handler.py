@@ -31,6 +31,7 @@ from streamfw import (
     every,
     subscriber,
 )
+from streamfw.app import build_cache, handler_lookup
 from streamfw.codec import MsgpackCodec, RawCodec
 from streamfw.features.shared.options import Shared
 from streamfw.integrations.sync import SyncApp
@@ -614,3 +615,22 @@ async def test_an_imported_handler_gets_no_warning_in_an_app_that_only_publishes
         del sys.modules[name]
     warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     assert ["start it with subscribe=False" in text for text in warnings] == [True] * subscribe
+
+
+async def test_the_handlers_of_a_large_app_are_read_once(monkeypatch):
+    def new_handler(number):
+        async def handle(order: int): ...
+
+        return subscriber(f"orders-{number}")(handle)
+
+    reads = []
+    monkeypatch.setattr(build_cache, "_MAX_FOREIGN_HANDLERS", 2)
+    for name in ("_declarations_among", "single_queue"):
+        function = getattr(handler_lookup, name)
+        monkeypatch.setattr(handler_lookup, name, lambda *args, f=function: reads.append(f.__name__) or f(*args))
+    handlers = [new_handler(number) for number in range(5)]
+    app = App(*handlers, name="shop", broker="memory://")
+    async with app.running(subscribe=False):
+        for handler in handlers * 2:
+            await app.publish(handler, 1)
+    assert reads == ["_declarations_among", *["single_queue"] * 5]
