@@ -355,7 +355,7 @@ async def test_a_queue_with_quick_handlers_is_working_and_has_a_consumer(url, mo
 @pytest.mark.slow
 async def test_a_late_queue_whose_workers_wait_names_the_option(url, kind, monkeypatch):
     monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.02)
-    monkeypatch.setattr(worker_demand, "time", SimpleNamespace(process_time=lambda: 0.0))
+    monkeypatch.setattr(worker_demand, "demanded_cpu_seconds", lambda: 0.0)
     monkeypatch.setattr(status_command, "finding_of", partial(findings.finding_of, late_seconds=0.0))
     # A loaded machine can keep the workers from their handlers, or make one call slow.
     monkeypatch.setattr(worker_demand, "_MIN_SATURATED_SHARE", 0.01)

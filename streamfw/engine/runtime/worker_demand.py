@@ -7,13 +7,13 @@ takes a *sample* at each of its ticks, and the samples of the last minute decide
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Hashable, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
 from streamfw.broker import Delivery
 from streamfw.contracts.worker_state import WorkerState
+from streamfw.util.cpu_demand import demanded_cpu_seconds
 
 from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
@@ -21,7 +21,7 @@ from .pump_plan import PumpPlan
 _MIN_SAMPLES: Final = 3
 _MAX_SAMPLES: Final = 60
 _MIN_SATURATED_SHARE: Final = 0.75  # of the samples. In the others, a worker may have waited for a fetch or a commit.
-_MAX_CPU_SHARE: Final = 0.5  # of one core, which all workers share. Above it, they could not even double the rate.
+_MAX_CPU_SHARE: Final = 0.75  # of one core, which all workers share. Above it, they would gain less than a third.
 _MAX_FAILED_SHARE: Final = 0.25  # of the attempts
 _STUCK_FACTOR: Final = 3.0  # A call counts as stuck after this many mean durations, and at least one second.
 
@@ -61,7 +61,7 @@ class WorkerDemand:
         running = self._running_workers()
         sample = _Sample(
             at=self._plan.clock(),
-            cpu_seconds=time.process_time(),
+            cpu_seconds=demanded_cpu_seconds(),
             acked=parts.counters.acked,
             failed=parts.counters.retried + parts.counters.dead,
             is_saturated=len(running) == self._plan.workers,

@@ -13,10 +13,19 @@ from streamfw.engine.runtime import worker_demand
 from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import Diagnosis, diagnose_group
 from streamfw.observe.findings import finding_of
+from streamfw.util import cpu_demand
 from tests.virtual_time import in_virtual_time, now
 
 LATE = Depth(broker="memory://", name="orders", group="shop", waiting=500, oldest=90.0, consumers=1, dead_letters=False)
 BUSY = Diagnosis("busy", "all workers are busy (1)", too_few_workers=1)
+
+
+@pytest.fixture(autouse=True)
+def cpu(monkeypatch):
+    """The CPU time of the process, which only a handler of the test advances."""
+    used = SimpleNamespace(seconds=0.0)
+    monkeypatch.setattr(worker_demand, "demanded_cpu_seconds", lambda: used.seconds)
+    return used
 
 
 def advice_of(*diagnoses, queue=LATE):
@@ -95,12 +104,14 @@ async def test_an_order_or_a_limit_is_not_blamed_on_the_workers(options):
 
 
 @in_virtual_time
-async def test_a_handler_that_computes_gets_no_such_advice(monkeypatch):
-    cpu = SimpleNamespace(seconds=0.0)
-    monkeypatch.setattr(worker_demand.time, "process_time", lambda: cpu.seconds)
+async def test_idle_workers_get_no_such_advice():
+    assert "workers=" not in "".join(await advice_over_time(wait, workers=4, prefetch=2))
 
+
+@in_virtual_time
+async def test_a_handler_that_computes_gets_no_such_advice(cpu):
     async def compute(number: int):
-        cpu.seconds += 0.15
+        cpu.seconds += 0.18
         await asyncio.sleep(0.21)
 
     assert "workers=" not in "".join(await advice_over_time(compute))
@@ -135,3 +146,12 @@ def test_every_process_that_works_must_need_more_workers():
 @pytest.mark.parametrize("change", [{"paused": True}, {"oldest": 1.0}, {"crashes": 2, "crashed": "m1"}])
 def test_only_a_late_queue_without_another_problem_gets_the_advice(change):
     assert "workers=" not in advice_of(BUSY, queue=msgspec.structs.replace(LATE, **change))
+
+
+@pytest.mark.parametrize(("statistics", "seconds"), [("1000000000 3000000000 7\n", 4.0), ("", 1.0), (None, 1.0)])
+def test_the_wait_for_a_core_counts_as_cpu_time(statistics, seconds, tmp_path, monkeypatch):
+    if statistics is not None:
+        (tmp_path / "schedstat").write_text(statistics)
+    monkeypatch.setattr(cpu_demand, "_SCHEDULER_STATISTICS", tmp_path / "schedstat")
+    monkeypatch.setattr(cpu_demand, "time", SimpleNamespace(process_time=lambda: 1.0))
+    assert cpu_demand.demanded_cpu_seconds() == seconds
