@@ -181,10 +181,12 @@ class JobRecorder:
             deliveries: Sequence[Delivery] = message.messages if is_batch else (message,)
             progress = Progress(deliveries[0].message_id)
             attempts: list[Attempt] = []
-            try:
-                outcomes = await self._admit(deliveries, worker, progress, attempts)
-            except BrokerError as error:
-                return NotBegun(error)
+            outcomes: dict[int, Outcome] = {}
+            if is_batch or not self._admit_at_once(message, worker, progress, attempts):
+                try:
+                    outcomes = await self._admit(deliveries, worker, progress, attempts)
+                except BrokerError as error:
+                    return NotBegun(error)
             # Skip the handler if a message must not reach it, or if the deadline has passed during the read. `NotYet`
             # keeps a message in this process for the given seconds, without using an attempt.
             if outcomes or (worker.deadline and worker.is_past_deadline()):
@@ -233,6 +235,28 @@ class JobRecorder:
 
         return call_if_open
 
+    def _admit_at_once(
+        self, delivery: Delivery, worker: WorkerState, progress: Progress, attempts: list[Attempt]
+    ) -> bool:
+        """Do the work of `_admit` in the common case, without its coroutines. Return False in any other case.
+
+        In that case, a valid read shows that the job is open, and this process has nothing else of the job.
+        """
+        key = self._job_key(delivery)
+        if key is None or delivery.lost or key in self._monitor.attempts or key in self._monitor.pending:
+            return False
+        read = self._cached_reads.get(key, _NOT_READ)
+        stored = read.record
+        if stored is None or stored.state not in OPEN or self._is_foreign(stored):
+            return False
+        if read.valid_until <= time.monotonic():
+            return False
+
+        del self._cached_reads[key]
+        self._used_in_period += 1
+        attempts.append(self._new_attempt(delivery, key, read, worker, progress))
+        return True
+
     async def _admit(
         self, deliveries: Sequence[Delivery], worker: WorkerState, progress: Progress | None, attempts: list[Attempt]
     ) -> dict[int, Outcome]:
@@ -247,7 +271,6 @@ class JobRecorder:
         lookup = await self._look_up_records(jobs, worker)
 
         outcomes: dict[int, Outcome] = {}
-        started = self._monitor.clock.now()
         for (delivery, key), read in zip(jobs, lookup.reads, strict=True):
             # The claim on the message has ended, or a copy is being handled. Look again in 50 ms.
             if delivery.lost or key in lookup.busy_keys:
@@ -260,22 +283,31 @@ class JobRecorder:
             if stored is not None and self._is_foreign(stored):  # the handler gets the message, without a record
                 continue
 
-            # The record that this attempt will store. Its round (0 here) is set next, and its outcome sets its state.
-            record = JobRecord(key, self._name, "retrying", 0, self._group, _attempt_number(delivery), started=started)
-            record.round = self._round_of(delivery, key, stored)
-            runs = self._history_with_new_run(record, stored, read.report) if self._keeps_details else None
+            attempt = self._new_attempt(delivery, key, read, worker, progress or Progress())
             # The job has ended. Only a requeued dead letter may run it again.
             if stored is not None and stored.state not in OPEN:
-                if not _is_requeued(record, stored):
+                if not _is_requeued(attempt.record, stored):
                     outcomes[id(delivery)] = self._outcome_of_ended_job(delivery, stored)
                     continue
-                await self._reopen(record, runs)
+                await self._reopen(attempt.record, attempt.runs)
 
             if progress is not None:
-                if self._keeps_details:
-                    _add_details(record, stored, delivery, started)
-                attempts.append(Attempt(delivery, record, worker, progress, known=stored is not None, runs=runs))
+                attempts.append(attempt)
         return outcomes
+
+    def _new_attempt(
+        self, delivery: Delivery, key: str, read: _CachedRead, worker: WorkerState, progress: Progress
+    ) -> Attempt:
+        """Return an attempt that starts now, with the record that it will store. Its outcome sets the state."""
+        stored = read.record
+        started = self._monitor.clock.now()
+        round = self._round_of(delivery, key, stored)
+        record = JobRecord(key, self._name, "retrying", round, self._group, _attempt_number(delivery), started=started)
+        attempt = Attempt(delivery, record, worker, progress, stored is not None)
+        if self._keeps_details:
+            attempt.runs = self._history_with_new_run(record, stored, read.report)
+            _add_details(record, stored, delivery, started)
+        return attempt
 
     async def _look_up_records(self, jobs: Sequence[tuple[Delivery, str]], worker: WorkerState) -> _Lookup:
         """Return the stored records of these jobs, from the cache. If one is missing or stale, read them all.
