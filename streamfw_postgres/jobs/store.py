@@ -36,7 +36,16 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.store.transaction import PostgresUnit
 
 from .listener import JobListener
-from .tables import DETAILED_STATEMENTS, JOB_DETAILS, JOB_LISTS, JOB_TASKS, JOBS, STATEMENTS, fill_in_notifying
+from .tables import (
+    DETAILED_STATEMENTS,
+    JOB_DETAILS,
+    JOB_LISTS,
+    JOB_TASKS,
+    JOBS,
+    SHARED_FIELDS,
+    STATEMENTS,
+    fill_in_notifying,
+)
 
 _GetReader: TypeAlias = Callable[[MigrationSeries | None], Awaitable[DedicatedConnection]]
 _PROBLEM_BY_SQLSTATE: Final = {
@@ -72,13 +81,17 @@ def _decode_records(value: Sequence[bytes | None]) -> list[Record]:
     return records
 
 
-def _to_array(column: Sequence[object]) -> list[object]:
-    """Return the array for a column, or an empty one if all its values are None.
+def _to_array(column: Sequence[object], is_padded: bool) -> list[object]:
+    """Return the array for a column, without the values that the statement fills in by itself.
 
-    ``unnest`` pads an empty array with nulls, and asyncpg is slow to encode nulls.
+    These are nulls, or with `is_padded` the repetitions of the first value. asyncpg is slow to encode each element.
     """
-    if column.count(None) == len(column):
-        return []
+    first = column[0]
+    if column.count(first) == len(column):
+        if first is None:
+            return []
+        if is_padded:
+            return [first]
     return list(column)
 
 
@@ -129,13 +142,16 @@ class PostgresRecords(Records):
             raise Unsupported("a transaction neither lists nor removes records")
         return self._get_reader(migrations)
 
-    def _to_columns(self, records: Sequence[Record]) -> list[list[object]]:
-        """Return one array per written field.
+    def _to_columns(self, records: Sequence[Record], padded: Collection[str] = ()) -> list[list[object]]:
+        """Return one array per written field. `padded`: the fields whose first value the statement repeats.
 
         The records are sorted by key, so that concurrent writes lock their rows in the same order.
         """
         rows = map(msgspec.structs.astuple, sorted(records, key=attrgetter("key")))
-        columns = [_to_array(column) for column in zip(*rows, strict=True)]
+        columns = [
+            _to_array(column, field in padded)
+            for field, column in zip(Record.__struct_fields__, zip(*rows, strict=True), strict=False)
+        ]
         # The last two fields are `history` and `input`.
         return columns[:_WRITTEN_FIELD_COUNT] + columns[-2:] if self._has_details else columns[:_WRITTEN_FIELD_COUNT]
 
@@ -157,7 +173,7 @@ class PostgresRecords(Records):
     async def put(self, records: Sequence[Record]) -> Mapping[str, str | None]:
         """See `Records.put`."""
         tags: dict[str, str | None] | None = _TAGS_DECODER.decode(
-            await self._write(self._sql["put"], self._to_columns(records))
+            await self._write(self._sql["put"], self._to_columns(records, SHARED_FIELDS))
         )
         return tags or {}
 

@@ -44,6 +44,16 @@ _TASK_NAME: Final = (
 )
 _IS_TASK: Final = """name ^@ 'tasks.' and substr(input, 1, 9) = '{"task":"'::bytea"""
 
+# The fields that are never null, and mostly equal in all records of a write, with their parameters.
+SHARED_FIELDS: Final = {
+    "name": "$2::text[]",
+    "state": "$3::text[]",
+    "round": "$4::int[]",
+    "owner": "$5::text[]",
+    "attempt": "$6::int[]",
+    "error": "$7::text[]",
+}
+
 # Cancels open records, and returns whether there were any. `@which` is replaced with the condition that picks them.
 _CANCEL_TEMPLATE: Final = f"""
 with written as (update {{schema}}.job set state = 'cancelled', changed = statement_timestamp() where id = any(array(
@@ -83,8 +93,11 @@ def _write_statements(detailed: bool) -> dict[str, str]:
     """Return the statements "add" and "put". If `detailed`, they also store `history` and `input`.
 
     Both take one array per column, in the order of the column list after `unnest`. `keep` is the number of seconds
-    until a record expires. "add" inserts only the new records, and returns their ids. "put" also overwrites stored
-    records, and returns a JSON object with the tag of each written id.
+    until a record expires. A short array is padded with nulls. But "put" pads those of `SHARED_FIELDS` with their first
+    element. That would cost a publish more than it saves, if the caller's driver has each statement planned.
+
+    "add" inserts only the new records, and returns their ids. "put" also overwrites stored records, and returns a JSON
+    object with the tag of each written id.
     """
     columns = ""
     arrays = ""
@@ -95,18 +108,21 @@ def _write_statements(detailed: bool) -> dict[str, str]:
         updates = "history = coalesce(excluded.history, j.history), input = coalesce(excluded.input, j.input), "
     insert = f"""
 insert into {{schema}}.job as j
-select id, name, state, round, owner, attempt, error, progress, value, to_timestamp(started), tag,
+select id, @shared, progress, value, to_timestamp(started), tag,
   statement_timestamp(), statement_timestamp(), statement_timestamp() + keep * interval '1 s'{columns}
 from unnest($1::text[], $2::text[], $3::text[], $4::int[], $5::text[], $6::int[], $7::text[], $8::bytea[], $9::bytea[],
   $10::float8[], $11::text[], $12::float8[]{arrays})
   n (id, name, state, round, owner, attempt, error, progress, value, started, tag, keep{columns})
 on conflict (id)"""
+    add = insert.replace("@shared", ", ".join(SHARED_FIELDS))
+    padded = [f"coalesce({field}, ({array})[1])" for field, array in SHARED_FIELDS.items()]
+    upsert = insert.replace("@shared", ", ".join(padded))
     # "put" overwrites a record of the same name if the new round is higher. Within a round, the stored record must
     # still be open, or both must be cancelled. So the first final state stays.
     # If no handler has started for the new record (`started` is null), the start time, progress and error of the last
     # attempt are kept. A retained record stays retained.
     put = f"""
-with written as ({insert} do update set {updates}state = excluded.state, round = excluded.round, owner = excluded.owner,
+with written as ({upsert} do update set {updates}state = excluded.state, round = excluded.round, owner = excluded.owner,
     attempt = excluded.attempt, value = excluded.value, started = coalesce(excluded.started, j.started),
     error = case when excluded.started is null and excluded.error = '' then j.error else excluded.error end,
     progress = case when excluded.started is null then j.progress else excluded.progress end,
@@ -115,7 +131,7 @@ with written as ({insert} do update set {updates}state = excluded.state, round =
     and (j.state in {OPEN} or j.state = 'cancelled' and excluded.state = 'cancelled'))
   returning id, tag)
 select coalesce(json_object_agg(id, tag)::text, 'null')@notify from written"""
-    return {"add": f"with added as ({insert} do nothing returning id) select array(select id from added)", "put": put}
+    return {"add": f"with added as ({add} do nothing returning id) select array(select id from added)", "put": put}
 
 
 def _page_query(select: str, columns: tuple[str, ...], condition: str) -> str:
