@@ -1451,6 +1451,9 @@ CREATE OR REPLACE FUNCTION streamfw.notify_job_waiters(ids_ text[])
  SET plan_cache_mode TO 'force_generic_plan'
 AS $function$
 begin
+  if not exists (select from "streamfw".job_waiter) then
+    return;
+  end if;
   perform pg_notify('streamfw_jobs_' || w.pid, w.id) from "streamfw".job_waiter w
   where w.id = any(array(select case when starts_with(i, ' run ') then substr(i, 6) else i end from unnest(ids_) i))
     and pg_notification_queue_usage() < 0.5;

@@ -25,10 +25,14 @@ end $body$;
 grant execute on function {schema}.await_jobs to public;
 
 -- The id of a report is " run " and the id of its job. The table is mostly empty when a plan is made, so the plan must
--- be told to use the index. A full queue of notifications would fail the commit.
+-- be told to use the index. The first test spares the ids of a large write their search. A full queue of notifications
+-- would fail the commit.
 create function {schema}.notify_job_waiters(ids_ text[]) returns void language plpgsql security definer
 set search_path = pg_catalog, pg_temp set enable_seqscan = off set plan_cache_mode = force_generic_plan as $body$
 begin
+  if not exists (select from {schema}.job_waiter) then
+    return;
+  end if;
   perform pg_notify('streamfw_jobs_' || w.pid, w.id) from {schema}.job_waiter w
   where w.id = any(array(select case when starts_with(i, ' run ') then substr(i, 6) else i end from unnest(ids_) i))
     and pg_notification_queue_usage() < 0.5;
