@@ -26,7 +26,7 @@ import msgspec
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import PORTION, Portion, Removal
 from streamfw.message import Message
-from streamfw_rabbit.admin.dead_letters import QueueBrowser, TakenMessage, message_of
+from streamfw_rabbit.admin.browser import QueueBrowser, TakenMessage, message_of
 from streamfw_rabbit.admin.group_browser import reading, single_consumer_refusal
 from streamfw_rabbit.admin.queues import queue_name, status_of
 from streamfw_rabbit.amqp.channel import Properties
@@ -112,7 +112,8 @@ class QueueRemoval:
 
     def _browse(self, queue: str) -> AbstractAsyncContextManager[QueueBrowser | None]:
         """Open a browser, which takes messages from `queue`. The context yields None if the queue does not exist."""
-        return reading(self._supervisor, queue, self._removal.step)
+        prefetch = None if self._plan.source.auto_delete else PORTION  # the end of a consumer would delete the queue
+        return reading(self._supervisor, queue, self._removal.step, prefetch)
 
     async def _count_waiting(self, queues: list[str]) -> int:
         count = 0
@@ -122,18 +123,15 @@ class QueueRemoval:
         return count
 
     async def _purge(self, queue: str) -> AsyncIterator[Portion]:
-        """Empty a queue. Its messages are read and acknowledged one by one only if their ids are needed."""
+        """Empty a queue. Its messages are read and acknowledged only if their ids are needed."""
         async with self._browse(queue) as browser:
             if browser is None:
                 return
             if not self._removal.needs_ids:
                 yield Portion(unread=await browser.purge())
                 return
-            remaining = await browser.count_waiting()
-            while remaining > 0 and (taken := await browser.take(min(remaining, PORTION))):
-                remaining -= len(taken)
-                for message in taken:
-                    await browser.ack(message)
+            async for taken in browser.pages(PORTION):
+                await browser.ack(taken)
                 await browser.count_waiting()  # its reply shows that the server has the acknowledgements
                 yield Portion([message.properties.message_id or "" for message in taken])
 
@@ -173,7 +171,7 @@ class QueueRemoval:
         message = message_of(self._subscription.name, taken)
         if self._removal.letter is not None:
             await self._publish_dead_letter(message, taken)
-        await browser.ack(taken)
+        await browser.ack([taken])
         await browser.count_waiting()  # its reply shows that the server has the acknowledgement
         await self._remove_attempt_records(message.message_id)
         return Portion([message.message_id])

@@ -131,6 +131,10 @@ class ServerConnection(ABC):
     def make_channel(self, number: int, confirms: bool) -> BaseChannel:
         """Register a channel with that number. It is not open yet."""
 
+    @abstractmethod
+    def add_sink(self, sink: _wire.ChannelSink) -> None:
+        """Let the messages of a channel bypass aiormq until that channel is closed."""
+
     def is_free(self, number: int) -> bool:
         """Return whether a channel number can be used again."""
         return number not in self.library.channels and not self.library.close_handshakes.is_pending(number)
@@ -168,7 +172,9 @@ class ServerConnection(ABC):
         raised as described in `errors`. `doing` names the purpose in their text.
         """
         number = await self._wait_for_free_number(doing)
-        channel = self._register(DeclaringChannel(self.library, number, publisher_confirms=False, owner=self.tasks))
+        channel = self._register(
+            DeclaringChannel(self.library, number, publisher_confirms=False, owner=self.tasks, add_sink=self.add_sink)
+        )
         try:
             await channel.open()
             yield channel

@@ -1,8 +1,9 @@
-"""`DeclaringChannel`: an aiormq channel for declarations, and for reading messages with Basic.Get.
+"""`DeclaringChannel`: an aiormq channel for declarations, and for reading a queue without a subscriber.
 
-It differs from aiormq's channel in three ways:
+It differs from aiormq's channel in four ways:
 
 - Its calls finish even if the caller is cancelled.
+- `consume` gets its deliveries from our own parser, which needs a fraction of aiormq's time.
 - `get_many` reads many messages in one round trip. aiormq's `basic_get` waits for each reply before it sends the next
   Basic.Get. AMQP does not require that, because a channel answers its calls in order.
 - `publish_and_roll_back` tests whether a publish would be accepted.
@@ -14,6 +15,7 @@ The last two write frames directly, with these members of aiormq's channel: `loc
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import aiormq
@@ -23,19 +25,25 @@ from pamqp.header import ContentHeader
 
 from streamfw.contracts.supervisor import Supervisor
 
+from .channel import RawDelivery
 from .channel_base import run_shielded
+from .frame_parser import ChannelSink
 
 
 class DeclaringChannel(aiormq.Channel):
     """An aiormq channel that can read many messages at once.
 
-    `unacked_tags` has the delivery tags of the messages that were read. The caller removes a tag when it settles the
-    message.
+    `unacked` has the delivery tags of the messages that were read, in rising order. Each maps to the tag of its
+    consumer, which is empty for Basic.Get. The caller removes a tag when it settles the message.
     """
 
-    def __init__(self, *arguments: Any, owner: Supervisor, **options: Any) -> None:
+    def __init__(
+        self, *arguments: Any, owner: Supervisor, add_sink: Callable[[ChannelSink], None], **options: Any
+    ) -> None:
         super().__init__(*arguments, **options)
-        self.unacked_tags: set[int] = set()
+        self._add_sink = add_sink
+        self._sink: ChannelSink | None = None  # from the first `consume` on
+        self.unacked: dict[int, str] = {}
         self._received: list[DeliveredMessage] = []  # by the running `get_many`
         self._missing_replies = 0  # how many replies the running `get_many` still expects
         self._all_replied: asyncio.Future[None] | None = None  # resolves with the last of those replies
@@ -71,13 +79,32 @@ class DeclaringChannel(aiormq.Channel):
             await reply
             self.rpc_frames.task_done()
 
+    async def consume(
+        self, queue: str, consumer_tag: str, prefetch: int, on_deliveries: Callable[[list[RawDelivery]], None]
+    ) -> None:
+        """Start a consumer. From now on, `on_deliveries` gets the messages of all consumers of this channel."""
+
+        def pass_on_deliveries() -> None:
+            deliveries = sink.inbox
+            sink.inbox = []
+            self.unacked.update((delivery.tag, delivery.consumer_tag) for delivery in deliveries)
+            on_deliveries(deliveries)
+
+        await self.basic_qos(prefetch_count=prefetch)
+        if self._sink is None:
+            self._sink = ChannelSink(self.number, _ignore, _ignore)  # this channel has no confirms and no returns
+            self._add_sink(self._sink)
+        sink = self._sink
+        sink.on_delivery = pass_on_deliveries
+        await self.rpc(commands.Basic.Consume(queue=queue, consumer_tag=consumer_tag))
+
     async def get_many(self, queue: str, count: int) -> list[DeliveredMessage]:
         """Return the first messages of `queue`, at most `count`. They stay unsettled, also if the caller is cancelled;
         see `wait_idle`."""
         return await run_shielded(self._get_many(queue, count), self._calls)
 
     async def wait_idle(self) -> None:
-        """Wait until no call is in flight, so that `unacked_tags` is complete."""
+        """Wait until no call is in flight, so that `unacked` is complete."""
         await self._calls.wait()
 
     async def _get_many(self, queue: str, count: int) -> list[DeliveredMessage]:
@@ -105,7 +132,11 @@ class DeclaringChannel(aiormq.Channel):
             header = await self._get_frame()
             assert isinstance(header, ContentHeader)
             self._received.append(await self._read_content(frame, header))
-            self.unacked_tags.add(frame.delivery_tag or 0)
+            self.unacked[frame.delivery_tag or 0] = ""
         self._missing_replies -= 1
         if not self._missing_replies and self._all_replied is not None and not self._all_replied.done():
             self._all_replied.set_result(None)
+
+
+def _ignore(*arguments: object) -> None:
+    """Do nothing."""

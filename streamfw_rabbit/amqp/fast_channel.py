@@ -98,6 +98,7 @@ class FastChannel(BaseChannel):
         super().__init__(connection, connection.new_library_channel(number, confirms), confirms)
         self._fast_connection = connection
         self.sink = _wire.ChannelSink(number, self._on_sink_confirm, self._on_return)
+        self.sink.on_delivery = self.notify_delivery
 
     @property
     def inbox(self) -> list[RawDelivery]:
@@ -151,8 +152,11 @@ class FastConnection(ServerConnection):
 
     def make_channel(self, number: int, confirms: bool) -> FastChannel:
         channel = FastChannel(self, number, confirms)
-        self._parser.sinks[number] = channel.sink
+        self.add_sink(channel.sink)
         return channel
+
+    def add_sink(self, sink: _wire.ChannelSink) -> None:
+        self._parser.sinks[sink.number] = sink
 
     def is_free(self, number: int) -> bool:
         return super().is_free(number) and number not in self._parser.sinks
@@ -168,9 +172,8 @@ class FastConnection(ServerConnection):
             sinks = parser.filled_sinks
             parser.filled_sinks = []
             for sink in sinks:
-                channel = self.channels.get(sink.number)
-                if isinstance(channel, FastChannel):
-                    channel.notify_delivery()
+                if sink.on_delivery is not None:
+                    sink.on_delivery()
         self._received_bytes += size
         if self._received_bytes >= MUCH_DATA_BYTES:
             self._received_bytes = 0

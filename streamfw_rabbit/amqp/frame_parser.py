@@ -147,6 +147,7 @@ class ChannelSink:
         "confirmed",
         "inbox",
         "number",
+        "on_delivery",
         "open_method",
         "properties",
         "received_size",
@@ -161,6 +162,7 @@ class ChannelSink:
     ) -> None:
         self.number = number
         self.inbox: list[RawDelivery] = []
+        self.on_delivery: Callable[[], None] | None = None  # the connection calls it when `inbox` was filled
         self.confirmed = on_confirm
         self.returned = on_return
         self.open_method: bytes = b""  # the method whose content is being read; empty: none

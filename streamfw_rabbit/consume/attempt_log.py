@@ -32,7 +32,7 @@ from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import DONE, StepResult
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable, Rejected
 from streamfw.message import Outgoing
-from streamfw_rabbit.admin.dead_letters import QueueBrowser
+from streamfw_rabbit.admin.browser import QueueBrowser
 from streamfw_rabbit.amqp.channel import FieldValue, Properties
 from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
@@ -392,8 +392,7 @@ class AttemptLog:
             if not pages_read.done():  # an earlier try may have failed in its compaction
                 pages_read.set_result(None)
             if await self._rewrite(records):
-                for page in pages:
-                    await browser.ack(page)
+                await browser.ack(pages)
             else:
                 await browser.requeue_remaining()
         await channel.basic_cancel("lock")

@@ -15,7 +15,7 @@ import asyncio
 from functools import partial
 
 from streamfw.contracts.supervisor import Supervisor
-from streamfw_rabbit.admin.dead_letters import try_adopting
+from streamfw_rabbit.admin.requeue import try_adopting
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import CloseReason
 from streamfw_rabbit.publish.publisher import RabbitPublisher

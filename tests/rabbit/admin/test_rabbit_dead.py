@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -13,10 +13,11 @@ from typing import Any
 import pytest
 from aiormq.abc import AbstractChannel, ChannelFrame, DeliveredMessage
 
-from streamfw.errors import BrokerClosed, BrokerRefused, Unroutable
+from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable, Unroutable
 from streamfw.message import ERROR, ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, Outgoing
 from streamfw_rabbit import Exchange, RabbitQueue, TopologyMismatch
-from streamfw_rabbit.admin.dead_letters import adopt_dead_letters, browse_queue
+from streamfw_rabbit.admin.browser import QueueBrowser, TakenMessage, browse_queue
+from streamfw_rabbit.admin.requeue import adopt_dead_letters
 from streamfw_rabbit.amqp.channel import Properties, Receipts
 from streamfw_rabbit.amqp.connection import WriteQueue
 from streamfw_rabbit.connection import RabbitConnection
@@ -80,6 +81,7 @@ async def test_a_letter_that_cannot_be_read_stops_nobody(
 def written(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The methods that are written on the library's channels, in order; what goes out at once counts once."""
     names = {(20, 10): "open", (20, 40): "close", (50, 10): "declare", (60, 70): "get", (60, 120): "nack"}
+    names[60, 20] = "consume"
     found: list[str] = []
 
     async def look(queue: WriteQueue, frame: ChannelFrame) -> None:
@@ -283,24 +285,100 @@ async def test_listing_takes_nothing_away_and_keeps_the_order(connection: Rabbit
 
 
 @pytest.mark.parametrize(("limit", "pages"), [(250, 3), (1, 1), (1000, 4)])
-async def test_letters_are_listed_in_pages(
+async def test_letters_of_another_clients_queue_are_listed_in_pages(
     connection: RabbitConnection, other: Raw, written: list[str], limit: int, pages: int
 ) -> None:
-    """Not in a round trip a letter. The last page of those that ask for more is empty: now it is known that there are
-    no others."""
-    name = new_name()
-    dead = f"{name}.dead"
-    async with member(connection, name, dead_letter=dead):
-        await send(connection, *(letter(dead, name, "shop", b"%d" % n) for n in range(300)))
-        await other.left(dead, 300)
+    """Not in a round trip a letter, and without a consumer, whose end would delete this queue."""
+    dead = new_name()
+    await (await other.channel()).queue_declare(dead, durable=True, auto_delete=True)
+    await send(connection, *(letter(dead, "orders", "shop", b"%d" % n) for n in range(300)))
+    await other.left(dead, 300)
+    letters = await connection.dead_letters(dead)
+    for _ in range(2):
+        written.clear()
+        found = await letters.list(limit)
+        assert [message.body for message in found] == [b"%d" % n for n in range(min(limit, 300))]
+        assert written.count("get") == pages
+    await other.left(dead, 300)
+
+
+async def test_a_consumer_reads_only_the_letters_that_are_asked_for(
+    connection: RabbitConnection, other: Raw, written: list[str]
+) -> None:
+    async with kept(connection, other, 300) as dead:
+        written.clear()
+        found = await (await connection.dead_letters(dead)).list(250)
+        assert [int(message.body) for message in found] == list(range(250))
+        assert (written.count("consume"), written.count("get")) == (1, 0)
+        channel = await other.channel()
+        were_delivered = [(await channel.basic_get(dead, no_ack=True)).redelivered for _ in range(300)]
+        assert were_delivered == [True] * 250 + [False] * 50
+
+
+async def test_looks_of_any_length_keep_the_order(
+    connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A quorum queue puts returned messages behind those that were returned before."""
+    monkeypatch.setattr("streamfw_rabbit.admin.browser.MAX_PREFETCH", 50)  # more than ten consumers take part
+    async with kept(connection, other, 1200) as dead:
         letters = await connection.dead_letters(dead)
-        for _ in range(2):
-            written.clear()
-            found = await letters.list(limit)
-            assert [message.body for message in found] == [b"%d" % n for n in range(min(limit, 300))]
-            calls = [method for method in written if method not in ("open", "close")]
-            assert calls[: calls.index("nack")] == ["declare", *["declare", "get"] * pages, "declare"]
-        await other.left(dead, 300)
+        for limit in (1200, 5, 5, 100):
+            assert [int(message.body) for message in await letters.list(limit)] == list(range(limit))
+        assert len(await letters._oldest(3, lambda _: True)) == 3  # ends after its first page
+        assert [int(message.body) for message in await letters.list(2000)] == list(range(1200))
+
+
+async def test_a_requeue_keeps_the_order_of_each_origin_and_of_those_that_stay(
+    connection: RabbitConnection, other: Raw
+) -> None:
+    """The letters of `queue` find it at their first or at their second try."""
+    queue = await other.declare(f"{new_name()}.shop")
+    async with kept(connection, other, 0) as dead:
+        origins = [(queue, "any"), (queue.removesuffix(".shop"), "shop"), ("nowhere", "shop")]
+        await send(connection, *(letter(dead, *origins[n % 3], b"%d" % n) for n in range(900)))
+        await other.left(dead, 900)
+        letters = await connection.dead_letters(dead)
+        assert await letters.requeue() == 600
+        assert [int(message.body) for message in await letters.list(900)] == list(range(2, 900, 3))
+    requeued = await (await connection.dead_letters(queue)).list(900)
+    assert [int(message.body) for message in requeued] == [n for n in range(900) if n % 3 != 2]
+
+
+@pytest.mark.parametrize(("by", "most_repeated"), [("a cancellation", 0), ("a lost connection", 100)])
+async def test_an_interrupted_requeue_loses_nothing_and_repeats_little(
+    connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch, by: str, most_repeated: int
+) -> None:
+    queue = await other.declare(new_name())
+    real_ack = QueueBrowser.ack
+    batches: list[int] = []
+
+    async def ack(browser: QueueBrowser, messages: Sequence[TakenMessage]) -> None:
+        was_early = sum(batches) < 300
+        batches.append(len(messages))
+        if was_early and sum(batches) >= 300:
+            if by == "a cancellation":
+                requeue.cancel()
+            else:
+                await browser._channel.connection.close()
+        await real_ack(browser, messages)
+
+    monkeypatch.setattr(QueueBrowser, "ack", ack)
+    async with kept(connection, other, 0) as dead:
+        await send(connection, *(letter(dead, queue, "any", b"%d" % n) for n in range(700)))
+        await other.left(dead, 700)
+        letters = await connection.dead_letters(dead)
+        requeue = asyncio.create_task(letters.requeue())
+        with pytest.raises((asyncio.CancelledError, BrokerUnavailable)):
+            await requeue
+
+        async def is_complete() -> bool:
+            await letters.requeue()
+            requeued = await (await connection.dead_letters(queue)).list(2000)
+            return len({message.body for message in requeued}) == 700
+
+        await eventually(is_complete)
+    assert await other.depth(queue) <= 700 + most_repeated
+    assert max(batches) > 1, "letters are published together"
 
 
 async def test_a_look_that_is_cancelled_gives_all_back(
@@ -312,8 +390,9 @@ async def test_a_look_that_is_cancelled_gives_all_back(
         await send(connection, *(letter(dead, name, "shop", b"%d" % n) for n in range(300)))
         await other.left(dead, 300)
         letters = await connection.dead_letters(dead)
+        written.clear()
         look = asyncio.create_task(letters.list(300))
-        await eventually(lambda: written.count("get") == 2)
+        await eventually(lambda: "consume" in written)
         look.cancel()
         with pytest.raises(asyncio.CancelledError):
             await look
