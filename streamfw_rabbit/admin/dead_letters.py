@@ -14,12 +14,14 @@ from streamfw.broker import DeadLetters
 from streamfw.contracts.administration import LETTERS_PER_PAGE
 from streamfw.errors import BrokerClosed, BrokerRefused
 from streamfw.message import Message
+from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import AccessRefused, ChannelGone
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.topology.declarations import is_kept_name
 
-from .browser import MAX_ORDERED_SETTLEMENTS, KeptQueueBrowser, QueueBrowser, TakenMessage, browse_queue, message_of
+from .browser import MAX_ORDERED_SETTLEMENTS, QueueBrowser, TakenMessage, browse_queue, message_of
+from .consuming_browsers import KeptQueueBrowser, ProbingBrowser
 from .requeue import Requeue
 
 _NOT_IMPLEMENTED: Final = 540  # AMQP's reply code; a stream answers Basic.Get with it
@@ -44,14 +46,16 @@ class RabbitDeadLetters(DeadLetters):
         if self._is_closed():
             raise BrokerClosed("the connection to RabbitMQ was closed")
         is_kept = await self._is_kept()
+
+        def choose(channel: DeclaringChannel, has_consumers: bool) -> QueueBrowser:
+            if is_kept:  # its only consumers are those of `QueueKeepAlive`, and other browsers
+                return KeptQueueBrowser(channel, self._name, prefetch)
+            if has_consumers:
+                return QueueBrowser(channel, self._name)
+            return ProbingBrowser(channel, self._name, prefetch)
+
         try:
-            async with browse_queue(
-                self._supervisor,
-                self._name,
-                on_own_connection=True,
-                prefetch=prefetch if is_kept else None,
-                is_kept=is_kept,
-            ) as browser:
+            async with browse_queue(self._supervisor, self._name, on_own_connection=True, choose=choose) as browser:
                 yield browser
                 if isinstance(browser, KeptQueueBrowser):
                     await browser.take_returned()
@@ -63,7 +67,7 @@ class RabbitDeadLetters(DeadLetters):
             ) from error
 
     async def _is_kept(self) -> bool:
-        """Return whether streamfw is known to have declared the queue, which a consumer then cannot harm."""
+        """Return whether streamfw is known to have declared the queue."""
         try:
             return await is_kept_name(self._supervisor, self._name)
         except AccessRefused:
@@ -81,7 +85,7 @@ class RabbitDeadLetters(DeadLetters):
         The dead letters of earlier pages stay unacknowledged, so that they are not taken again. All return to the queue
         together at the end.
         """
-        async with self._browse() as browser:
+        async with self._browse(prefetch=1) as browser:
             if browser is None:
                 return
             with suppress(GeneratorExit):  # a caller that has seen enough ends the look in the normal way

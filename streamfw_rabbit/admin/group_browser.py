@@ -15,10 +15,12 @@ from typing import Final
 
 from streamfw.errors import Unsupported
 from streamfw.message import Message
+from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import ChannelGone
 
-from .browser import MAX_PREFETCH, QueueBrowser, browse_queue, message_of
+from .browser import QueueBrowser, browse_queue, message_of
+from .consuming_browsers import MAX_PREFETCH, ConsumingBrowser
 
 _RESOURCE_LOCKED: Final = 405  # AMQP's reply code
 
@@ -43,11 +45,18 @@ async def reading(
     """Yield a browser for a queue, or None if the queue does not exist. Messages that are taken and not acknowledged
     return.
 
-    `step` names the operator's action in an error's text, such as "purge a queue". `browse_queue` describes `prefetch`.
-    RabbitMQ 4 does not replace a single active consumer that has messages, so keep no more than one prefetch.
+    `step` names the operator's action in an error's text, such as "purge a queue". `prefetch` is that of
+    `ConsumingBrowser`, or None to use Basic.Get. RabbitMQ 4 does not replace a single active consumer that has
+    messages, so leave no more than one prefetch unacknowledged.
     """
+
+    def choose(channel: DeclaringChannel, has_consumers: bool) -> QueueBrowser:
+        if has_consumers or prefetch is None:
+            return QueueBrowser(channel, queue)
+        return ConsumingBrowser(channel, queue, prefetch)
+
     try:
-        async with browse_queue(supervisor, queue, on_own_connection=True, prefetch=prefetch) as browser:
+        async with browse_queue(supervisor, queue, on_own_connection=True, choose=choose) as browser:
             yield browser
     except ChannelGone as error:
         if is_get_refused(error):

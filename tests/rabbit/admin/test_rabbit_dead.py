@@ -284,7 +284,7 @@ async def test_listing_takes_nothing_away_and_keeps_the_order(connection: Rabbit
         await other.left(dead, 20)
 
 
-@pytest.mark.parametrize(("limit", "pages"), [(250, 3), (1, 1), (1000, 4)])
+@pytest.mark.parametrize(("limit", "pages"), [(250, 4), (1, 1), (1000, 4)])
 async def test_letters_of_another_clients_queue_are_listed_in_pages(
     connection: RabbitConnection, other: Raw, written: list[str], limit: int, pages: int
 ) -> None:
@@ -298,8 +298,22 @@ async def test_letters_of_another_clients_queue_are_listed_in_pages(
         written.clear()
         found = await letters.list(limit)
         assert [message.body for message in found] == [b"%d" % n for n in range(min(limit, 300))]
-        assert written.count("get") == pages
+        assert (written.count("get"), written.count("consume"), written.count("nack")) == (pages, 0, 1)
     await other.left(dead, 300)
+
+
+async def test_a_quorum_queue_of_another_client_is_read_in_order_at_one_delivery_a_look(
+    connection: RabbitConnection, other: Raw, written: list[str]
+) -> None:
+    dead = await other.declare(new_name(), delivery_limit=2)
+    await send(connection, *(outgoing(dead, b"%d" % n) for n in range(700)))
+    await other.left(dead, 700)
+    letters = await connection.dead_letters(dead)
+    for limit in (600, 700):
+        written.clear()
+        assert [int(message.body) for message in await letters.list(limit)] == list(range(limit))
+        assert (written.count("get"), written.count("consume")) == (1, 1)
+    await other.left(dead, 700)
 
 
 async def test_a_consumer_reads_only_the_letters_that_are_asked_for(
@@ -319,7 +333,7 @@ async def test_looks_of_any_length_keep_the_order(
     connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A quorum queue puts returned messages behind those that were returned before."""
-    monkeypatch.setattr("streamfw_rabbit.admin.browser.MAX_PREFETCH", 50)  # more than ten consumers take part
+    monkeypatch.setattr("streamfw_rabbit.admin.consuming_browsers.MAX_PREFETCH", 50)  # so many consumers take part
     async with kept(connection, other, 1200) as dead:
         letters = await connection.dead_letters(dead)
         for limit in (1200, 5, 5, 100):
