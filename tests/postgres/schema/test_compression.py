@@ -90,5 +90,5 @@ async def test_the_dump_of_the_manual_opens_on_a_server_without_lz4(database15, 
         "OLD": database15.over_socket().dsn,
         "NEW": database.dsn,
     }
-    subprocess.run(["bash", "-o", "pipefail", "-c", command], env=variables, check=True)  # noqa: ASYNC221
+    subprocess.run(["bash", "-o", "pipefail", "-c", command], env=variables, check=True)
     assert await handled_bodies(database, 1) == [BODY]
