@@ -88,7 +88,6 @@ class QueueBrowser:
     stores dead letters has a very high delivery limit. Other queues have their declared limit.
     """
 
-    _messages_per_nack = MAX_ORDERED_SETTLEMENTS
     _nacks_in_flight = 1  # each message of a nack is a command of its own, if Basic.Get has taken it
 
     def __init__(self, channel: DeclaringChannel, queue: str) -> None:
@@ -163,7 +162,7 @@ class QueueBrowser:
         groups = [
             group
             for _, tags in groupby(unacked, key=unacked.__getitem__)
-            for group in batched(tags, self._messages_per_nack, strict=False)
+            for group in batched(tags, MAX_ORDERED_SETTLEMENTS, strict=False)
         ]
         is_only_reader = True  # False once a wait has timed out; later groups then do not wait
         expected = await self.count_waiting()  # its reply also shows that the server has the acknowledgements

@@ -24,7 +24,6 @@ MAX_PREFETCH: Final = 2000  # of a quorum queue
 # The most that is read only to keep the order of a queue.
 _MAX_REORDERED_MESSAGES: Final = 10_000
 _MAX_REORDERED_BYTES: Final = 64 * 1024 * 1024
-_MESSAGES_PER_CLASSIC_NACK: Final = 10_000  # a classic queue returns any number of messages to their positions
 _IDLE_SECONDS: Final = 1.0  # after this time without a message, a consumer checks whether any are left
 
 
@@ -172,10 +171,15 @@ class ProbingBrowser(ConsumingBrowser):
             reply = await self._channel.queue_declare(self._queue, passive=True)
             self._is_classic = not reply.consumer_count
         if self._is_classic:
-            self._messages_per_nack = _MESSAGES_PER_CLASSIC_NACK
             return first + await self._get(limit - len(first))
         return first + await super().take(limit - len(first))
 
     async def take_oldest(self, limit: int) -> list[TakenMessage]:
         """See `QueueBrowser.take_oldest`. It asks even an empty queue, so that a stream shows by its refusal."""
         return await self.take(min(limit, max(1, await self.count_waiting())))
+
+    async def requeue_remaining(self) -> None:
+        """Leave the messages of a classic queue to the end of the channel, which is much faster than a nack. Such a
+        queue returns each message to its position."""
+        if not self._is_classic:
+            await super().requeue_remaining()

@@ -298,8 +298,10 @@ async def test_letters_of_another_clients_queue_are_listed_in_pages(
         written.clear()
         found = await letters.list(limit)
         assert [message.body for message in found] == [b"%d" % n for n in range(min(limit, 300))]
-        assert (written.count("get"), written.count("consume"), written.count("nack")) == (pages, 0, 1)
-    await other.left(dead, 300)
+        assert (written.count("get"), written.count("consume"), written.count("nack")) == (pages, 0, 0)
+    assert await letters.purge([found[-1].message_id]) == 1
+    kept_bodies = [b"%d" % n for n in range(300) if n != len(found) - 1]
+    assert [message.body for message in await letters.list(300)] == kept_bodies
 
 
 async def test_a_quorum_queue_of_another_client_is_read_in_order_at_one_delivery_a_look(
