@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+from collections.abc import Callable, Generator
 from typing import Any, Final
+from weakref import ref
 
 from streamfw.brokerkit.private import PrivateParts
 
@@ -44,13 +46,32 @@ PSYCOPG: Final = PrivateParts(
     "psycopg",
     "3.3.11",
     "an ORM on psycopg cannot share the transaction of a message",
-    {"psycopg:BaseConnection": "_autocommit", "psycopg:Connection": "wait", "psycopg:AsyncConnection": "wait"},
+    {
+        "psycopg:BaseConnection": "_autocommit _deallocate",
+        "psycopg:Connection": "lock wait",
+        "psycopg:AsyncConnection": "wait",
+        "psycopg.errors": "error_from_result",
+        "psycopg.generators": "execute",
+    },
 )
 
 
 def force_autocommit(driver: Any, value: bool) -> None:
     """Set ``autocommit`` of psycopg. Its public setter refuses a change inside a transaction."""
     driver._autocommit = value
+
+
+def call_when_deallocated(driver: Any, callback: Callable[[], None]) -> None:
+    """Call `callback` whenever psycopg has dropped all prepared statements of a session, as after a rollback."""
+    deallocate = type(driver)._deallocate
+    driver_reference = ref(driver)  # a cycle would delay closing a connection that the program has dropped
+
+    def deallocate_and_report(name: bytes | None) -> Generator[object, object]:
+        yield from deallocate(driver_reference(), name)
+        if name is None:
+            callback()
+
+    vars(driver)["_deallocate"] = deallocate_and_report  # an instance attribute, which hides the method
 
 
 def pending_reply(connection: object) -> object:

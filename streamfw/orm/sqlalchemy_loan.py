@@ -10,6 +10,7 @@ mirrors that. A `SessionLoan` goes through these stages:
 - `join` is called for each publish and each *step*, which is a function that the handler has passed to `after_commit`.
   A rollback of the session must undo those too.
 - `end` follows the store's commit or rollback. After a commit, it runs the sessions' ``after_commit`` listeners.
+  `_successor` takes its place if the commit has begun the next transaction.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from sqlalchemy import Connection, Engine, Transaction, event, inspect, util
 from sqlalchemy.engine import NestedTransaction
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, sessionmaker
+from sqlalchemy.pool import PoolProxiedConnection
 
 from streamfw.brokerkit.private import sqlalchemy as private
 from streamfw.brokerkit.private.pools import discard_idle
@@ -78,11 +80,12 @@ class SessionLoan(Loan):
         # The session transaction that `join` has begun, before the handler did.
         self._begun_early: SessionTransaction | None = None
 
-    def open(self, engine: Engine | AsyncEngine) -> None:
-        """Take a connection from `engine`, and begin SQLAlchemy's transaction on it."""
+    def open(self, engine: Engine | AsyncEngine, pooled: PoolProxiedConnection | None = None) -> None:
+        """Take a connection from `engine` unless `pooled` is one, and begin SQLAlchemy's transaction on it."""
+        self._engine = engine
         sync_engine = engine if isinstance(engine, Engine) else engine.sync_engine
         report_waits_of(sync_engine)
-        connection = self._connection_class(sync_engine)
+        connection = self._connection_class(sync_engine, pooled)
         self._connection = connection
         self._cleanup.enter_context(connection)
         self._bind: object = connection
@@ -103,7 +106,25 @@ class SessionLoan(Loan):
             self.isolation = cast(Any, self._adapter).isolation_level
             if private.keeps_statements(self._adapter):
                 self._prepared = connection.info.setdefault("streamfw.prepared", set())
+        self._may_prepare = not private.has_pool_listeners(sync_engine)
         connection.watch = self.watch  # from now on, only the store can end the transaction
+
+    def _may_continue(self) -> bool:
+        last_session = self._last_session
+        if last_session is None or private.observes_end(last_session):
+            return False
+        # Middleware may have called the handler several times.
+        return self.calls == 1 and self._transaction.is_active and private.may_skip_pool(self._connection)
+
+    def _successor(self) -> Loan:
+        """See `Loan._successor`. A task that has kept this loan's session or connection finds them closed."""
+        with self._cleanup:
+            self._transaction.commit()  # sends nothing, because the connection still has its `watch`
+            self._connection.watch = None
+            pooled = private.take_pooled(self._connection)
+        successor = SessionLoan(self._maker, self._blocking)
+        successor.open(self._engine, pooled)
+        return successor
 
     def open_within(self, connection: Connection) -> None:
         """Begin a savepoint on the connection of a blocking test."""
@@ -178,12 +199,10 @@ class SessionLoan(Loan):
         sync_session = cast(Session, getattr(session, "sync_session", session))
         connection = self._connection
         vars(sync_session)["get_bind"] = lambda *_, **__: connection  # a routing session must not leave the transaction
-        self._cleanup.callback(sync_session.close)
         # Replace `begin` and `close` on this one session.
-        for name, method in (("begin", self._begin_session), ("close", self._close_session)):
-            vars(sync_session)[name] = partial(method, sync_session)
-            # Remove the replacement at the end. It refers to the session, and that cycle would delay freeing it.
-            self._cleanup.callback(vars(sync_session).pop, name, None)
+        vars(sync_session)["begin"] = partial(self._begin_session, sync_session)
+        vars(sync_session)["close"] = partial(self._close_session, sync_session)
+        self._cleanup.callback(_close_for_good, sync_session)
         self._running_session = sync_session
         self._has_steps = False
         self._joined_transactions = set()
@@ -338,11 +357,15 @@ class SessionLoan(Loan):
                 self._connection.watch = None
             if commit:
                 self._transaction.commit()
-                committed = [(session, context) for session, context, was_kept in self._flushed_sessions if was_kept()]
-                # The stack calls them in reverse, and goes on after an error of a listener.
-                for session, context in reversed(committed):
-                    session.expire_on_commit = False  # once it is closed, nothing could be loaded again
-                    self._cleanup.callback(self._call_commit_listeners, session, context)
+                self._commit_sessions()
+
+    def _commit_sessions(self) -> None:
+        """Let the cleanup begin with the commits of the sessions that have listeners. The others are only closed."""
+        # The stack calls them in reverse, and goes on after an error of a listener.
+        for session, context, was_kept in reversed(self._flushed_sessions):
+            if was_kept() and private.observes_end(session):
+                session.expire_on_commit = False  # once it is closed, nothing could be loaded again
+                self._cleanup.callback(self._call_commit_listeners, session, context)
 
     def _call_commit_listeners(self, session: Session, context: Context) -> None:
         """Commit a session that is already flushed, so that its listeners run, in the `context` of its handler."""
@@ -360,6 +383,13 @@ def binds_in(using: Any) -> list[object]:
     if isinstance(session, Session):
         return binds_of_session(session)
     return [getattr(using, "sync_connection", using)]
+
+
+def _close_for_good(session: Session) -> None:
+    """Close a handler's session. Its replaced methods refer to it, and that cycle would delay freeing it."""
+    vars(session).pop("begin", None)
+    vars(session).pop("close", None)
+    session.close()
 
 
 def _load_expired(session: Session) -> None:

@@ -12,11 +12,14 @@ from streamfw.brokerkit.leases.rows import LeasedDelivery, RowId
 from streamfw.brokerkit.leases.source import TableSource
 from streamfw.outcome import Ack, Outcome
 from streamfw_postgres.sessions.pool import HandlerPool
-from streamfw_postgres.store.transaction import PooledTransaction, Publisher
+from streamfw_postgres.store.transaction import PooledTransaction
+from streamfw_postgres.store.unit import Publisher
 
 
 class SettlingTransaction[Row: LeasedDelivery](PooledTransaction):
     """Keeps the source informed of a transaction with its `deliveries`. A subclass sends the statements for them."""
+
+    _settles = True
 
     def __init__(
         self, source: TableSource[Row], pool: HandlerPool, publisher: Publisher, deliveries: Sequence[Row]

@@ -8,64 +8,39 @@ with the commit.
 If the subscriber has an inbox, the transaction also inserts a *mark*, the record by which the inbox knows a handled
 message.
 
-With a backlog, a commit is *chained*: it also begins the transaction of the worker's next message, which leaves one
-round trip per message. One statement then deletes that row and inserts its mark. The reply to the commit must not wait
-for a handler that has a duplicate of that message, so the statement waits only briefly for locks. Unless the mark is
-new, the chained transaction is rolled back, and the message begins its own.
-
 A *script* is a list of statements that are sent in one round trip. The base classes have the connection (`link`) and
 the steps that do not depend on the table.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Final, NamedTuple, Self, cast
+from typing import Final, NamedTuple, cast
 
 import asyncpg
 
 from streamfw.brokerkit.leases.rows import RowId
 from streamfw.brokerkit.leases.source import TableSource
-from streamfw.contracts.store.watch import LOCK_WAIT
 from streamfw.errors import LeaseLost
-from streamfw_postgres.errors import DRIVER_ERRORS
 from streamfw_postgres.history.tables import DONE, History, delete_with_history, history_cte
 from streamfw_postgres.schema.identifiers import with_schema
-from streamfw_postgres.sessions.isolation import begin_sql
-from streamfw_postgres.sessions.pool import HandlerPool, end_connection, is_ended, with_new_proxy
-from streamfw_postgres.sessions.settings import LEASE_LOST, Pooled
+from streamfw_postgres.sessions.pool import HandlerPool
+from streamfw_postgres.sessions.settings import LEASE_LOST
+from streamfw_postgres.store.chains import SHORTEN_LOCK_TIMEOUT
 from streamfw_postgres.store.scripts import Statement, run_script
-from streamfw_postgres.store.transaction import CLOSE_GUARD, PooledTransaction, Publisher, TransactionMarks
+from streamfw_postgres.store.unit import Publisher, TransactionMarks
 
 from .deliveries import PostgresDelivery
 from .settling_transaction import SettlingTransaction
 from .statements import Statements
 
-__all__ = ["HandlerTransaction", "PooledTransaction", "QueueFacts", "handler_ack_sql"]
+__all__ = ["HandlerTransaction", "QueueFacts", "handler_ack_sql"]
 
 _EQUALS: Final = "operator(pg_catalog.=)"  # qualified, because handlers run under the user's ``search_path``
 _CTIDS_SETTING: Final = "streamfw.places"  # a setting of the session that has the physical locations of rows
 # A plan from a time when the table was empty would scan all of it.
 _FORCE_INDEX_SQL: Final = "set local enable_seqscan = off"
-_SHORT_LOCK_TIMEOUT_SQL: Final = f"set local lock_timeout = {LOCK_WAIT * 1000:.0f}"
-
-
-class _ChainedTransaction(NamedTuple):
-    """A transaction that a commit has begun for the next message.
-
-    `marks_statement` is the statement of the inbox marks that it has inserted, or None.
-    """
-
-    connection: Pooled
-    marks_statement: Statement | None
-
-
-# The transactions that wait for their handlers, by the `id()` of the delivery. Each waits only until the next iteration
-# of the event loop.
-_chained_transactions: dict[int, _ChainedTransaction] = {}
 
 
 @lru_cache(maxsize=1024)
@@ -129,12 +104,6 @@ def _store_ctids_script(schema: str, ids: list[int]) -> list[Statement]:
     return ["begin isolation level read committed; set local enable_seqscan = off", (store, [ids]), "commit"]
 
 
-def _drop_unused_chain(delivery: PostgresDelivery) -> None:
-    """End the connection of the transaction that was begun for a delivery, unless its handler has taken it over."""
-    if (chained := _chained_transactions.pop(id(delivery), None)) is not None:
-        end_connection(chained.connection)
-
-
 class QueueFacts(NamedTuple):
     """What a handler's transaction must know about a queue to remove its rows.
 
@@ -161,34 +130,6 @@ class HandlerTransaction(SettlingTransaction[PostgresDelivery]):
     ) -> None:
         super().__init__(source, pool, publisher, deliveries)
         self._queue = queue
-
-    async def __aenter__(self) -> Self:
-        """Begin, or take over the transaction that the last commit has begun."""
-        chained = _chained_transactions.pop(id(self._deliveries[0]), None)
-        marks = cast("TransactionMarks | None", self.terms.marks)
-        if chained is None or is_ended(chained.connection):
-            return await super().__aenter__()
-        if chained.marks_statement != (None if marks is None else marks.statement):
-            await self._discard(chained.connection)  # for example, another worker has started a copy meanwhile
-            return await super().__aenter__()
-        # Take the chained transaction over. It has already deleted the row and inserted the marks.
-        if marks is not None:
-            marks.note_inserted()
-        self._adopt_connection(chained.connection)
-        self._register_with_asyncpg(self._pool.isolation)
-        self._mark_rows_as_held()
-        self._hand_over()
-        return self
-
-    async def _discard(self, connection: Pooled) -> None:
-        """Roll back a transaction that no handler has seen. If that fails, the pool ends the connection."""
-        deadline = self._pool.deadline(connection)
-        try:
-            with suppress(*DRIVER_ERRORS):
-                await connection.execute("rollback")
-        finally:
-            deadline.cancel()
-            await self._pool.release(connection)
 
     def _ack_script(self, guarded: bool, by_ctid: bool = False) -> list[Statement]:
         """Return the statements that delete the rows of all deliveries. See `handler_ack_sql` for the arguments."""
@@ -270,70 +211,21 @@ class HandlerTransaction(SettlingTransaction[PostgresDelivery]):
             [*super()._last_statements(), *self._ack_script(True)] if self.terms.shared else super()._last_statements()
         )
 
-    def _commit(self) -> Awaitable[str]:
-        """Commit, and if possible begin the transaction of the worker's next message in the same round trip."""
-        # Do not chain behind a pooler (`_prepared` is None), because the server process would never be given back. Nor
-        # while another task waits for a connection, which would never get this one.
-        may_chain = (
-            self._prepared is not None and self._pool.isolation != "serializable" and not self._pool.has_waiters()
-        )
-        if (
-            may_chain
-            and self.loan is None  # no ORM has the connection
-            and isinstance(self.following, PostgresDelivery)
-            and self._marks_allow_chain()
-        ):
-            return self._commit_and_begin(self.following)
-        return super()._commit()
-
-    def _marks_allow_chain(self) -> bool:
-        """Return whether the inbox marks allow the commit to begin the next transaction.
-
-        After a duplicate there is no chain, because duplicates often come in a row. Nor is there one if unused marks
-        must be removed first, because an error in that statement would look like an error after the commit.
-        """
-        marks = cast("TransactionMarks | None", self.terms.marks)
-        return marks is None or (marks.are_new and not marks.unused() and not self._queue.fence())
-
-    async def _commit_and_begin(self, following: PostgresDelivery) -> str:
-        """Commit, begin the transaction of `following`, and delete its row, all in one round trip.
-
-        Return the status of the commit. An error may come from before or after the commit. If only the new transaction
-        has failed, the commit counts, and `following` will meet the error by itself.
-        """
-        begin = begin_sql(self._pool.isolation)
-        chain = ";".join([CLOSE_GUARD, "commit", begin, *self._guard_statements()])
+    def _chained_script(self) -> list[Statement] | None:
+        """Return the statements that delete the row of `following`. One statement also inserts its mark."""
+        following = self.following
         marks = cast("TransactionMarks | None", self.following_marks)
+        if not isinstance(following, PostgresDelivery):
+            return None
         if marks is None:
-            script = [chain, *self._delete_script([following.id], [following.claim.token], False)]
-        else:
-            script = [chain, _SHORT_LOCK_TIMEOUT_SQL, *self._delete_and_mark_script(following, marks, chained=True)]
-        try:
-            status = await run_script(self.link, script, self._prepared)
-        except asyncpg.InFailedSQLTransactionError, asyncpg.InvalidCursorNameError:
-            return "ROLLBACK"  # the handler's transaction had failed or ended
-        except asyncpg.PostgresError as error:
-            # No new transaction, so the commit may have failed.
-            if self.link.is_closed() or not self.link.is_in_transaction():
-                raise
-            if isinstance(error, asyncpg.QueryCanceledError) and await self._rows_remain():
-                raise  # the cancel has come before the commit
-            if not isinstance(error, asyncpg.LockNotAvailableError | asyncpg.SerializationError):
-                return "COMMIT"  # the pool ends the connection, with its open transaction
-            status = ""  # committed; only the new transaction has met a lock or a conflict
-        if status.endswith(" 1"):  # the next row was deleted, so the new transaction is kept
-            _chained_transactions[id(following)] = _ChainedTransaction(
-                with_new_proxy(self.connection), None if marks is None else marks.statement
-            )
-            asyncio.get_running_loop().call_soon(_drop_unused_chain, following)
-            self._is_open = False
-            self._after_end()
-        else:
-            with suppress(*DRIVER_ERRORS):
-                await self.link.execute("rollback")
-        return "COMMIT"
+            return self._delete_script([following.id], [following.claim.token], False)
+        if self._queue.fence():
+            return None
+        return [SHORTEN_LOCK_TIMEOUT, *self._delete_and_mark_script(following, marks, chained=True)]
 
-    async def _rows_remain(self) -> bool:
-        """Roll back, and return whether rows exist that the commit would have deleted. A new transaction stays open."""
-        await self.link.execute("rollback; begin; set local search_path = pg_catalog")
-        return bool(await self.link.fetch(self._queue.statements.existing_ids, self._ids))
+    def _after_take_over(self) -> None:
+        self._mark_rows_as_held()
+
+    async def _is_stored(self) -> bool:
+        """Query whether this transaction has committed, which has deleted its rows."""
+        return not await self.link.fetch(self._queue.statements.existing_ids, self._ids)

@@ -74,13 +74,24 @@ class EarlyMarks:
         `chained` says that the previous commit begins this transaction. The SQL is then `InboxStatements.AFTER_ACK`,
         and otherwise `WITH_ACK`.
         """
+        return self._sql["AFTER_ACK" if chained else "WITH_ACK"], self._single_values()
+
+    def after_commit(self) -> Statement:
+        """Return the statement that inserts the single mark, in a transaction that the previous commit begins."""
+        return self._sql["AFTER_COMMIT"], self._single_values()
+
+    def _single_values(self) -> Sequence[object]:
         [(consumer, message_id, tag, content, _copy_of, _published, keep, *_)] = self._rows
-        return self._sql["AFTER_ACK" if chained else "WITH_ACK"], (consumer, message_id, tag, content, keep)
+        return consumer, message_id, tag, content, keep
 
     def note_inserted(self) -> None:
         """Record that the transaction has inserted all marks."""
         self.are_new = True
         self._is_new_by_row = dict.fromkeys(self._rows, True)
+
+    async def exist(self, link: Pooled) -> bool:
+        """Query whether the table has a row for one of these messages."""
+        return bool(await link.fetchval(self._sql["EXIST"], self._consumer, [row[1] for row in self._rows]))
 
     def keep_if_new(self) -> bool:
         """Keep the marks if all are new, even if the inbox never requests them, and return whether they are."""

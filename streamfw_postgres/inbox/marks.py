@@ -25,7 +25,7 @@ from streamfw_postgres.errors import DRIVER_ERRORS, translate_error
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
-from streamfw_postgres.store.transaction import PostgresUnit
+from streamfw_postgres.store.unit import PostgresUnit
 
 from .early_marks import EarlyMarks, MarkRow
 from .status import InboxStatus, read_inbox_status
@@ -61,8 +61,10 @@ class PostgresMarks(Marks):
         self._require_table = require_table
         self._renewal_connection = renewal_connection
         names = ("ADD", "KNOWN", "PROBE", "TAKEN", "CLAIM", "FINISH", "RELEASE", "RENEW", "OWN", "PRUNE", "EXPIRE")
-        early_names = ("EARLY", "EARLY_PLAIN", "EARLY_SINGLE", "AFTER_ACK", "WITH_ACK", "INSERTED", "UNMARK")
-        self._sql = {name: with_schema(getattr(InboxStatements, name), schema) for name in (*names, *early_names)}
+        early_names = ("EARLY", "EARLY_PLAIN", "EARLY_SINGLE", "WITH_ACK", "INSERTED", "UNMARK")
+        chained_names = ("AFTER_ACK", "AFTER_COMMIT", "EXIST")
+        all_names = (*names, *early_names, *chained_names)
+        self._sql = {name: with_schema(getattr(InboxStatements, name), schema) for name in all_names}
         self._combined: dict[tuple[str, str], Combined[MarkRow, float | None]] = {}  # by statement name and consumer
 
     def _combined_statement(self, statement_name: str, consumer: str) -> Combined[MarkRow, float | None]:

@@ -47,6 +47,9 @@ insert into {{schema}}.inbox as x (consumer, message_id, tags, keep)
 select c, i, array_remove(array[tag, content, former, ~former], null), keep * interval '1 s' from wanted order by c, i
 on conflict (consumer, message_id) do update
 set tags = x.tags || excluded.tags, keep = greatest(x.keep, excluded.keep), marked_at = clock_timestamp()"""
+# The end of a chained insert. If the mark is new, it undoes `SHORTEN_LOCK_TIMEOUT`.
+_RESTORE_LOCK_TIMEOUT: Final = """on conflict do nothing
+returning pg_catalog.set_config('lock_timeout', pg_catalog.current_setting('streamfw.lock_timeout'), true)"""
 _INSERT_MARK_OF_ACK = """
 insert into {schema}.inbox (consumer, message_id, tags, keep)
 select $3::text, $4::text, array_remove(array[$5::bigint, $6::bigint], null), $7::float8 * interval '1 s'"""
@@ -100,19 +103,23 @@ where not exists (select from added) and (
     (select $1::text, $2::text, $3::bigint, $4::bigint, $5::bigint, $6::float8, null::bigint)
     w (c, i, tag, content, copy_of, published, former)
   where {_SAME_KEY})"""
-    # The end of `handler_ack_sql` for one row: $3 consumer, $4 id, $5 tag, $6 content, $7 keep. If it inserts the mark,
-    # it also restores ``lock_timeout``.
-    AFTER_ACK = f"""{_INSERT_MARK_OF_ACK} from gone
-on conflict do nothing returning pg_catalog.set_config('lock_timeout', null, true)"""
+    # The end of `handler_ack_sql` for one row: $3 consumer, $4 id, $5 tag, $6 content, $7 keep.
+    AFTER_ACK = f"""{_INSERT_MARK_OF_ACK} from gone {_RESTORE_LOCK_TIMEOUT}"""
     # The same for a transaction that no commit has begun. It fails unless the row is gone, and leaves a mark that
     # exists to `ADD`. It stays plain, because some sessions plan it for each message.
     WITH_ACK = f"""{_INSERT_MARK_OF_ACK}
 where coalesce((select 'true' from gone), '{LEASE_LOST}')::bool on conflict do nothing"""
-    # This and the next two: $1 consumer, $2 ids. This one returns the ids whose marks the current transaction has
+    # One mark in a transaction that a commit has begun: $1 consumer, $2 id, $3 tag, $4 content, $5 keep.
+    AFTER_COMMIT = f"""
+insert into {{schema}}.inbox (consumer, message_id, tags, keep)
+values ($1::text, $2::text, array_remove(array[$3::bigint, $4::bigint], null), $5::float8 * interval '1 s')
+{_RESTORE_LOCK_TIMEOUT}"""
+    # This and the next three: $1 consumer, $2 ids. This one returns the ids whose marks the current transaction has
     # written.
     INSERTED = """
 select array(select message_id from {schema}.inbox
   where consumer = $1 and message_id = any($2::text[]) and xmin = pg_current_xact_id()::xid)"""
+    EXIST = "select exists (select from {schema}.inbox where consumer = $1 and message_id = any($2::text[]))"
     UNMARK = "delete from {schema}.inbox where consumer = $1 and message_id = any($2::text[])"
     # Only an insert can wait for a row that is not committed yet.
     PROBE = """

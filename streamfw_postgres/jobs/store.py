@@ -33,7 +33,7 @@ from streamfw_postgres.publish.waiting_messages import WaitingMessages
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.schema.migrations import MigrationSeries
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
-from streamfw_postgres.store.transaction import PostgresUnit
+from streamfw_postgres.store.unit import PostgresUnit
 
 from .listener import JobListener
 from .tables import (

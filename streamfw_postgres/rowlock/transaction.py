@@ -26,7 +26,8 @@ from streamfw_postgres.errors import DRIVER_ERRORS, translate_error
 from streamfw_postgres.sessions.pool import HandlerPool, end_connection, is_ended
 from streamfw_postgres.sessions.settings import handler_connection_lost
 from streamfw_postgres.store.scripts import Statement, run_script
-from streamfw_postgres.store.transaction import CLOSE_GUARD, RESET_ROLE, PostgresUnit, Publisher, forget_transaction
+from streamfw_postgres.store.transaction import RESET_ROLE
+from streamfw_postgres.store.unit import CLOSE_GUARD, PostgresUnit, Publisher, forget_transaction
 
 from .locked_claims import HandlerClaimConnection, LockedClaim
 

@@ -6,11 +6,13 @@ written for asyncpg. `PsycopgLink` has only the methods that it uses.
 
 from __future__ import annotations
 
+import asyncio
 import re
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import asyncpg
 import psycopg
@@ -20,13 +22,16 @@ from psycopg.rows import TupleRow, tuple_row
 from streamfw.brokerkit.keepalive import has_hung_up
 from streamfw.contracts.store.sql import in_thread
 from streamfw.contracts.store.watch import StatementWatch
-from streamfw_postgres.private import PSYCOPG, force_autocommit
+from streamfw_postgres.private import PSYCOPG, call_when_deallocated, force_autocommit
+
+from .psycopg_scripts import run_in_loop
 
 _PARAMETER: Final = re.compile(r"\$(\d+)")
+_prepared_by_connection: Final = WeakKeyDictionary[object, set[str]]()
 
 
 class PsycopgLink:
-    """Wraps a psycopg connection, sync or async. Statements of a blocking connection run in a thread."""
+    """Wraps a psycopg connection, sync or async. On a blocking one, only scripts run without a thread."""
 
     def __init__(self, driver: psycopg.Connection | psycopg.AsyncConnection) -> None:
         PSYCOPG.require()
@@ -36,6 +41,18 @@ class PsycopgLink:
 
     async def execute(self, sql: str, *values: object) -> str:
         """Return the status of the last statement."""
+        driver = self._driver
+        # If a thread has the lock, its statement must end first.
+        if not values and isinstance(driver, psycopg.Connection) and driver.lock.acquire(blocking=False):
+            try:
+                return await run_in_loop(driver, sql)
+            except psycopg.Error as error:
+                raise _asyncpg_error(error) from error
+            except asyncio.CancelledError:
+                self.terminate()  # nothing would read the reply
+                raise
+            finally:
+                driver.lock.release()
         return (await self._run(sql, values, wants_rows=False))[0]
 
     async def fetch(self, sql: str, *values: object) -> list[TupleRow]:
@@ -67,16 +84,21 @@ class PsycopgLink:
                 cursor = await in_thread(lambda: blocking.execute(text, parameters, prepare=False), self.terminate)
                 rows = cursor.fetchall() if wants_rows and cursor.description else []
         except psycopg.Error as error:
-            # An error of the client has no SQLSTATE. It counts as a data exception (22000) or a connection failure
-            # (08006).
-            state = error.sqlstate or ("22000" if isinstance(error, psycopg.DataError) else "08006")
-            # The protocol's fields for code and message.
-            raise asyncpg.PostgresError.new({"C": state, "M": str(error)}) from error
+            raise _asyncpg_error(error) from error
         finally:
             force_autocommit(driver, autocommit)
         while cursor.nextset():  # move to the result of the last statement
             pass
         return cursor.statusmessage or "", rows
+
+    def prepared_statements(self) -> set[str]:
+        """Return the set for `run_script` that belongs to this session. It is emptied when psycopg drops them."""
+        prepared = _prepared_by_connection.get(self._driver)
+        if prepared is None:
+            prepared = set()
+            _prepared_by_connection[self._driver] = prepared
+            call_when_deallocated(self._driver, prepared.clear)
+        return prepared
 
     def report_waits(self, watch: StatementWatch) -> None:
         """Let `watch` see each wait for the server, also that of a statement that bypasses the ORM."""
@@ -105,6 +127,14 @@ class PsycopgLink:
         self._is_terminated = True
         with suppress(OSError, psycopg.Error), socket.socket(fileno=socket.dup(self._driver.fileno())) as duplicate:
             duplicate.shutdown(socket.SHUT_RDWR)
+
+
+def _asyncpg_error(error: psycopg.Error) -> Exception:
+    """Return the error that asyncpg would have raised."""
+    # An error of the client has no SQLSTATE. It counts as a data exception (22000) or a connection failure (08006).
+    state = error.sqlstate or ("22000" if isinstance(error, psycopg.DataError) else "08006")
+    translated: Exception = asyncpg.PostgresError.new({"C": state, "M": str(error)})  # the protocol's code and message
+    return translated
 
 
 def _with_uniform_numbers(value: object) -> object:

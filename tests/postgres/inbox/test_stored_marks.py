@@ -50,6 +50,7 @@ async def test_each_statement_that_inserts_a_mark_stores_its_tags_and_its_keep(s
         await marks.claim("c", [mark()], "me", HOUR)
         await marks.finish("c", [mark()], "me")
 
+    await sql.execute("set streamfw.lock_timeout = 0")  # as a chained transaction has saved it
     ways = {
         "add": lambda: marks.add("c", [mark()]),
         "finish": lambda: marks.finish("c", [mark()], "me"),
@@ -58,6 +59,7 @@ async def test_each_statement_that_inserts_a_mark_stores_its_tags_and_its_keep(s
         "early single": lambda: run_script(sql, [single.statement], None),
         "early plain": lambda: run_script(sql, [single.unprepared()], None),
         "after an acknowledgement": lambda: with_ack(True),
+        "after a commit": lambda: run_script(sql, [single.after_commit()], None),
         "with an acknowledgement": lambda: with_ack(False),
     }
     for name, write in ways.items():

@@ -49,6 +49,12 @@ class Shop:
 
 
 @pytest.fixture
+def endless_loans(monkeypatch):
+    """A chain of transactions keeps an ORM's connection however slow the machine is."""
+    monkeypatch.setattr("streamfw_postgres.store.transaction.MAX_LOAN_SECONDS", float("inf"))
+
+
+@pytest.fixture
 async def shop(migrated, database):
     sql = await database.connect()
     await sql.execute("create table sale (id serial primary key, n int, tx bigint default txid_current())")

@@ -9,8 +9,9 @@ import pytest
 from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.outcome import ACK
-from streamfw_postgres.consume import transaction
 from streamfw_postgres.consume.deliveries import PostgresDelivery
+from streamfw_postgres.consume.transaction import HandlerTransaction
+from streamfw_postgres.store import transaction
 from streamfw_postgres.store.transaction import PooledTransaction
 from tests.postgres.fakes import session
 from tests.postgres.postgres_kit import fetch, kit
@@ -19,7 +20,7 @@ from tests.postgres.postgres_kit import fetch, kit
 def before_its_commit(fence=()):
     queue = Mock(schema="streamfw", history=None, fence=lambda: fence)
     pool = Mock(isolation="read_committed", has_waiters=lambda: False, mark_statements=lambda *_: [])
-    unit = transaction.HandlerTransaction(Mock(), queue, pool, Mock(), [])
+    unit = HandlerTransaction(Mock(), queue, pool, Mock(), [])
     unit.following = Mock(PostgresDelivery)
     unit.link = session(execute=None, fetch=None)
     unit._prepared = set()
@@ -30,17 +31,21 @@ def before_its_commit(fence=()):
     "reason", [None, "pooler", "serializable", "waiting task", "orm", "duplicate", "unused mark", "order"]
 )
 def test_what_keeps_a_commit_with_an_inbox_from_beginning_the_next_transaction(reason, monkeypatch):
-    monkeypatch.setattr(PooledTransaction, "_commit", lambda _: "plain")
+    monkeypatch.setattr(transaction, "run_script", lambda *_: "plain")
     unit = before_its_commit(fence=(1, 2) if reason == "order" else ())
     unit._commit_and_begin = lambda _: "chained"
-    unit.terms = Terms(marks=Mock(are_new=reason != "duplicate", unused=lambda: reason == "unused mark"))
+    unit.terms = Terms(marks=Mock(are_new=reason != "duplicate", unused=lambda: ["unmark"] * (reason == "unused mark")))
+    unit.following_marks = Mock(after_ack=lambda _: ("insert", ()))
     unit._pool.has_waiters = lambda: reason == "waiting task"
     if reason == "pooler":
         unit._prepared = None
     elif reason == "serializable":
         unit._pool.isolation = reason
     elif reason == "orm":
-        unit.loan = Mock()
+        unit.loan = Mock(_may_continue=lambda: False)
+        unit._lent_isolation = "read_committed"
+        unit._kept_since = float("inf")
+        unit._pool.direct_lenders = {None}
     assert unit._commit() == ("plain" if reason else "chained")
 
 

@@ -14,7 +14,7 @@ from streamfw.orm.sqlalchemy import Sessions
 from tests.services.pgbouncer import pgbouncer
 
 SELL = text("insert into sale (n) values (:n)")
-RUNS = text("select generic_plans + custom_plans from pg_prepared_statements where from_sql")
+RUNS = text("select generic_plans + custom_plans from pg_prepared_statements where from_sql and statement ~ 'inbox'")
 
 
 @asynccontextmanager
@@ -28,7 +28,7 @@ async def sessions(shop, url=None, **options):
 
 
 async def runs_of_prepared(shop, maker, afterwards="select"):
-    """Handle six messages and a copy of each. Return how often each prepared statement had run in each handler."""
+    """Handle six messages and a copy of each. Return how often each prepared insert had run, by handler."""
     runs = []
 
     @subscriber("orders", transactional=True, attempts=1, middleware=[Inbox()])
@@ -47,8 +47,8 @@ async def runs_of_prepared(shop, maker, afterwards="select"):
 
 async def test_one_prepared_statement_settles_and_marks(shop):
     async with sessions(shop) as maker:
-        *_, [before], [last] = await runs_of_prepared(shop, maker)
-    assert last == before + 1
+        *_, before, last = await runs_of_prepared(shop, maker)
+    assert sum(last) == sum(before) + 1
 
 
 @pytest.mark.parametrize(
@@ -74,8 +74,8 @@ async def test_nothing_is_prepared_behind_a_pooler(shop):
 
 async def test_the_statement_outlasts_a_migration(shop):
     async with sessions(shop) as maker:
-        *_, [before], [last] = await runs_of_prepared(shop, maker, "alter table streamfw.inbox add more int")
-    assert last == before + 1
+        *_, before, last = await runs_of_prepared(shop, maker, "alter table streamfw.inbox add more int")
+    assert sum(last) == sum(before) + 1
 
 
 async def test_a_new_connection_prepares_it_again(shop):
@@ -84,8 +84,8 @@ async def test_a_new_connection_prepares_it_again(shop):
         async with maker.kw["bind"].connect() as connection:
             await connection.invalidate()
         await shop.sql.execute("truncate sale, streamfw.inbox")
-        *_, [before], [last] = await runs_of_prepared(shop, maker)
-    assert last == before + 1
+        *_, before, last = await runs_of_prepared(shop, maker)
+    assert sum(last) == sum(before) + 1
 
 
 async def test_a_handler_that_deallocates_costs_no_attempt(shop):

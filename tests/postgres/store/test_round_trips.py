@@ -14,7 +14,6 @@ from sqlalchemy.orm import Session
 from streamfw import App, Batch, SharedCommit, subscriber
 from streamfw.inbox import Inbox
 from streamfw_postgres import Queue, Transaction
-from streamfw_postgres.consume import transaction
 from tests.helpers import eventually, pumps_of
 from tests.services.proxy import Proxy
 
@@ -52,14 +51,18 @@ def passing(message, call_next):
         ("plain", "orders", {"middleware": [Inbox()]}, 1),
         ("plain", Queue("orders", history=timedelta(days=1)), {}, 1),
         ("plain", Queue("orders", history=timedelta(days=1)), {"ordered_by": "key"}, 2),
-        ("plain", "orders", {"broker": "other", "transactional": "default"}, 2),
+        ("plain", "orders", {"broker": "other", "transactional": "default"}, 1),
         ("plain", Queue("orders", form="rowlock"), {}, 4),  # two of them are the claim
         ("plain", "orders", {"commit": SharedCommit(5, within=600)}, 2 / 5),
-        ("async session", "orders", {}, 2),
-        ("session", "orders", {}, 2),
+        ("async session", "orders", {}, 1),
+        ("async session", "orders", {"timeout": 600}, 2),
+        ("async session", "orders", {"broker": "other", "transactional": "default"}, 1),
+        ("session", "orders", {}, 1),
+        ("session", "orders", {"timeout": 600}, 2),
     ],
 )
-async def test_a_message_costs_two_round_trips(shop, kind, source, options, ours):
+@pytest.mark.usefixtures("endless_loans")
+async def test_a_message_costs_one_or_two_round_trips(shop, kind, source, options, ours):
     seen = []
 
     async def plain(n: int, db: Transaction):
@@ -304,27 +307,3 @@ async def test_busy_workers_keep_their_connections(shop):
     await shop.load(range(100))
     await shop.drain(shop.app(sell))
     assert len(sessions) <= 4
-
-
-@pytest.mark.parametrize(("place", "runs"), [(0, 5), (1, 4)], ids=["before the commit", "after it"])
-async def test_a_cancel_in_a_chain_fails_only_an_uncommitted_message(shop, monkeypatch, place, runs):
-    run_script = transaction.run_script
-    cancels = ["select pg_cancel_backend(pg_backend_pid()), pg_sleep(60)"]
-    handled = []
-
-    def cancelled_once(link, script, prepared):
-        if ";commit;begin" in script[0] and cancels:
-            script.insert(place, cancels.pop())
-        return run_script(link, script, prepared)
-
-    monkeypatch.setattr(transaction, "run_script", cancelled_once)
-
-    @subscriber("orders", transactional=True, prefetch=50, backoff=AT_ONCE)
-    async def sell(n: int, db: Transaction):
-        handled.append(n)
-        await db.execute("insert into sale (n) values ($1)", n)
-
-    await shop.load(range(4))
-    async with shop.app(sell).running() as app:
-        await eventually(lambda: pumps_of(app)[0].counters.acked == 4)
-    assert (sorted(await shop.sales()), len(handled), cancels) == ([0, 1, 2, 3], runs, [])

@@ -10,7 +10,7 @@ from streamfw_postgres.inbox.marks import PostgresMarkStore
 from streamfw_postgres.outbox.addresses import PostgresAddresses
 from streamfw_postgres.outbox.relays import PostgresRelayStore
 from streamfw_postgres.outbox.tracked import PostgresTrackedStore
-from streamfw_postgres.store.transaction import PostgresUnit
+from streamfw_postgres.store.unit import PostgresUnit
 
 
 @pytest.fixture

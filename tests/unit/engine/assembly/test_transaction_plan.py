@@ -99,7 +99,7 @@ def test_the_setting_beside_the_option(option, setting, setup, expected, is_refu
     [
         ({}, "chained"),
         ({"timeout": 1}, "separate"),
-        ({"store": "db"}, "separate"),
+        ({"store": "db"}, "chained"),
         ({"commit": SharedCommit()}, "shared"),
     ],
 )
