@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 _FIRST = (
     "fastest",
+    "once",
     "postgres",
     "mysql",
     "sqlite",

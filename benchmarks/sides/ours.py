@@ -32,12 +32,13 @@ def consume(work: Work) -> None:
 def subscribed(work: Work, at_once: int = AT_ONCE) -> Callable[..., object]:
     plan = work.plan
     if plan.is_real:
-        return subscriber(_source(plan), group=plan.group, workers=at_once, prefetch=PREFETCH)(work.handle)
+        return subscriber(source(plan), group=plan.group, workers=at_once, prefetch=PREFETCH)(work.handle)
     workers = 8 if plan.url.startswith("postgres") else 1
-    return subscriber(_source(plan), group=plan.group, workers=workers)(work.handle)
+    return subscriber(source(plan), group=plan.group, workers=workers)(work.handle)
 
 
-def _source(plan: Plan) -> object:
+def source(plan: Plan) -> object:
+    """Return what the subscriber reads."""
     if not plan.url.startswith("amqp"):
         return plan.name
     from streamfw_rabbit import RabbitQueue
@@ -48,4 +49,7 @@ def _source(plan: Plan) -> object:
 def run(plan: Plan, handler: Callable[..., object], *components: Component) -> None:
     os.environ["STREAMFW_UVLOOP"] = str(plan.loop == "uvloop").lower()
     os.environ["STREAMFW_LOG_LEVEL"] = "error"
-    App(handler, name="default", broker=_url(plan), components=components).run()
+    brokers = {"default": _url(plan)}
+    if plan.store:
+        brokers["db"] = plan.store
+    App(handler, name="default", brokers=brokers, store="db" if plan.store else None, components=components).run()

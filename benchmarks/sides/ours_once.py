@@ -16,4 +16,4 @@ def consume(work: Work) -> None:
 
     plan = work.plan
     sell.__annotations__["order"] = work.model
-    ours.run(plan, subscriber(plan.name, group=plan.group, workers=TRANSACTIONS, transactional=True)(sell))
+    ours.run(plan, subscriber(ours.source(plan), group=plan.group, workers=TRANSACTIONS, transactional=True)(sell))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import datetime
 from typing import TypeAlias
@@ -23,12 +25,16 @@ COMPLETE = "complete"
 
 
 class Plan(msgspec.Struct, kw_only=True):
-    """The task of a side: `count` messages in the queue, topic or stream `name`."""
+    """The task of a side: `count` messages in the queue, topic or stream `name`.
+
+    `store` is the address of a Postgres beside the broker, if the work has one.
+    """
 
     count: int
     is_real: bool
     loop: str
     url: str = ""
+    store: str = ""
     name: str = "orders"
     group: str = "bench"
 
@@ -81,12 +87,14 @@ class Work:
     decode: Callable[[bytes], Order]
     convert: Callable[[Payload], Order]
     handle: Callable[..., Awaitable[None]]
+    at_once = AT_ONCE  # the real handlers of `handle_all`
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self._seen = bytearray(plan.count)
         self._handled = 0
         self._next_report = plan.warm
+        self._note_lock = threading.Lock()
 
         async def real(order: RealOrder) -> None:
             await asyncio.sleep(AWAITED)
@@ -105,6 +113,13 @@ class Work:
             self.decode = msgspec.json.Decoder(SmallOrder).decode
             self.convert = lambda payload: msgspec.convert(payload, SmallOrder)
             self.handle = empty
+
+    def handle_blocking(self, order: Order) -> None:
+        """Do what `handle` does, in a thread."""
+        if self.plan.is_real:
+            time.sleep(AWAITED)
+        with self._note_lock:
+            self.note(order.id)
 
     def note(self, number: int) -> None:
         """Count a handled message."""
@@ -136,7 +151,7 @@ class Work:
                 await self.handle(read(item))
 
         if self.plan.is_real:
-            await asyncio.gather(*(worker() for _ in range(AT_ONCE)))
+            await asyncio.gather(*(worker() for _ in range(self.at_once)))
         else:
             for item in shared:
                 self.note(read(item).id)

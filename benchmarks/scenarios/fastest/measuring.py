@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 
 from benchmarks.harness import Sample, Window
 from benchmarks.harness.proc import compilers_cpu, compilers_cpu_since
@@ -15,14 +16,15 @@ from .servers import Backlog, Server
 IDLE_SECONDS = 3
 
 
-def drain(server: Server, side: Side, plan: Plan) -> Sample:
+def drain(server: Server, side: Side, plan: Plan, other_pids: Sequence[int] = ()) -> Sample:
     """Measure from the end of the warm-up to the last stored outcome.
 
-    The wait for a commit timer does not count, and neither does the CPU with which Java compiles a new server.
+    The wait for a commit timer does not count, and neither does the CPU with which Java compiles a new server. That of
+    the processes `other_pids` does.
     """
     with server.backlog(side, plan) as backlog, consuming(side.module, backlog.plan) as consumer:
         consumer.expect(WARM)
-        window = Window(server.pid, [consumer.pid], watching=True)
+        window = Window(server.pid, [consumer.pid, *other_pids], watching=True)
         with Window(backlog.watcher, watching=True) as polling, window:
             compiled = compilers_cpu(server.pid)
             consumer.resume()
