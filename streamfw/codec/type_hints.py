@@ -18,6 +18,8 @@ def split_markers(hint: Any) -> tuple[Any, tuple[Any, ...]]:
 
     ``Annotated[T, m] | None`` gives ``(T | None, (m,))``. Any other annotation is returned with no markers.
     """
+    if isinstance(hint, type):  # the usual case, without further calls
+        return hint, ()
     if get_origin(hint) is Annotated:
         return get_args(hint)[0], get_args(hint)[1:]
     for member in union_members(hint):

@@ -6,6 +6,7 @@ import functools
 import inspect
 import os
 from collections.abc import Callable
+from types import FunctionType
 from typing import Any, Final, Literal, TypeAlias
 
 __all__ = ["ATTRIBUTE", "RunIn", "RunLocation", "function_of", "is_async", "location_of", "name_of", "run_location_of"]
@@ -20,6 +21,8 @@ RunLocation: TypeAlias = Literal["loop", "thread", "process"]
 
 def is_async(handler: Callable[..., Any]) -> bool:
     """Return whether calling `handler` returns a coroutine, without calling it."""
+    if type(handler) is FunctionType and handler.__code__.co_flags & inspect.CO_COROUTINE:  # the usual case
+        return True
     # The `__call__` of a callable object may be async.
     own_call = getattr(type(handler), "__call__", None)  # noqa: B004
     return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(own_call)
@@ -28,6 +31,8 @@ def is_async(handler: Callable[..., Any]) -> bool:
 def function_of(handler: Callable[..., Any]) -> Callable[..., Any]:
     """Return the function with the name and annotations of `handler`, which may be a `functools.partial` or an object
     with ``__call__``."""
+    if type(handler) is FunctionType:  # the usual case, without further calls
+        return handler
     while isinstance(handler, functools.partial):
         handler = handler.func
     return handler if inspect.isroutine(handler) or isinstance(handler, type) else type(handler).__call__
@@ -35,8 +40,8 @@ def function_of(handler: Callable[..., Any]) -> Callable[..., Any]:
 
 def name_of(handler: Callable[..., Any]) -> str:
     """Return the handler's name for errors, metrics and logs. A method's name includes its class."""
-    name = str(getattr(function_of(handler), "__qualname__", repr(handler)))
-    return name.removesuffix(".__call__")
+    name = getattr(function_of(handler), "__qualname__", None)
+    return (repr(handler) if name is None else str(name)).removesuffix(".__call__")
 
 
 def location_of(handler: Callable[..., Any]) -> str:

@@ -168,7 +168,7 @@ class Declaration(msgspec.Struct, kw_only=True):
     @property
     def name(self) -> str:
         """The name that messages are published to: the text itself, or the source object's `name`."""
-        return source_name(self.source)
+        return self.source if type(self.source) is str else source_name(self.source)
 
     @property
     def broker_name(self) -> str:

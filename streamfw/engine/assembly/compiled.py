@@ -47,7 +47,8 @@ class Compiled(msgspec.Struct, kw_only=True):
     - `pools`: the class and marker of each parameter that takes a pool. `borrows` names the brokers that lend them.
     - `arguments`: the source code of each argument, in the order of the parameters. It omits the parameters that a
       component fills. `components` lists the components that fill them.
-    - `body_parameter`: the parameter that takes the body. `provider_defaults`: the defaults of all providers.
+    - `body_parameter`: the parameter that takes the body.
+    - `defaults`: the handler's parameters that have a default, with its value. `provider_defaults`: those of providers.
     - `raw_body`: the parameter whose body is sent to a child process as bytes, and decoded there.
     - `provided`: a function that calls the providers of ``Depends`` and then the handler. It is None without providers.
     - `template_values`: the placeholder and the type of each parameter that takes a value of a template.
@@ -67,6 +68,7 @@ class Compiled(msgspec.Struct, kw_only=True):
     borrows: set[str] = set()
     arguments: dict[str, str] = {}
     body_parameter: str | None = None
+    defaults: tuple[tuple[str, object], ...] = ()
     provider_defaults: list[ProviderDefault] = []
     raw_body: str | None = None
     returns_value: bool = True

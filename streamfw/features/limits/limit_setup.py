@@ -162,6 +162,8 @@ class LimitSetup:
 
         `store_at` gets the name of a broker. `shared_in_app` is the result of `find_shared_limits`.
         """
+        if not self._limits:
+            return None
         # Pick the shared limits that belong to this handler and to this subscriber, by the `id` of the limit.
         shared = {
             limit_id: shared_limit
@@ -182,7 +184,7 @@ class LimitSetup:
         store = store_at(store_name) if needs_own_store else None
         broker = store_at(self._broker).connection if self._broker_has_permits else None
         reservations = Reservations(self._where, store, shared, broker)
-        return create_limiter(self._limits, reservations, self._unsupported_kinds) if self._limits else None
+        return create_limiter(self._limits, reservations, self._unsupported_kinds)
 
     def useful_workers(self, workers: int) -> int:
         """Return how many of the workers can run at once under the limits for each process.

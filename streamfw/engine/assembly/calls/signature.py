@@ -85,6 +85,7 @@ def compile_call(
         fields=reader.fields,
         arguments=reader.arguments,
         body_parameter=None if reader.body is None else reader.body[0],
+        defaults=reader.defaults,
         provider_defaults=reader.provider_defaults,
         raw_body=reader.body[0] if body.in_child and reader.body is not None else None,
         returns_value=returns_value,

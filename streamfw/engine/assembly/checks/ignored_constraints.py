@@ -17,7 +17,6 @@ import msgspec
 from streamfw.codec.pydantic_bodies import classes_for_msgspec, metadata_in_models
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.engine.assembly.parameters.providers import marker_in
-from streamfw.util.signatures import signature_of
 
 _CONSTRAINTS_OF_META: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 
@@ -40,8 +39,8 @@ class IgnoredConstraints:
 
 def _of_parameters(handler: Callable[..., object], compiled: Compiled) -> Iterator[str]:
     if not hasattr(handler, "raw_function"):  # pydantic's `validate_call` applies the defaults itself
-        for name, parameter in signature_of(handler).parameters.items():
-            yield from _check_default(f"parameter {name!r}", name, parameter.default, name != compiled.body_parameter)
+        for name, default in compiled.defaults:
+            yield from _check_default(f"parameter {name!r}", name, default, name != compiled.body_parameter)
     for provider, name, default, is_passed in compiled.provider_defaults:
         yield from _check_default(f"parameter {name!r} of provider {provider}", name, default, is_passed)
 

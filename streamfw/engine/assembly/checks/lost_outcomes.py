@@ -55,7 +55,7 @@ def decorators_that_drop_results(handler: Callable[..., Any], publishes: bool) -
     `publishes`: the subscriber publishes what the handler returns.
     """
     *decorators, function = _wrapper_chain(handler)
-    if not isinstance(function, FunctionType):
+    if not decorators or not isinstance(function, FunctionType):
         return
     uses = list(_outcome_uses(function))
     for decorator in decorators:

@@ -41,7 +41,6 @@ def enum_refusals(subscriber: BuiltSubscriber, broker: Broker) -> Iterator[str]:
         )
         name = None
 
-    stored_names = list(_stored_names(subscriber, production_url(broker)))
     scopes = scopes_of(subscriber.using)
     # By identity, because members of two enums are equal if their values are.
     candidates = {id(value): value for value in (name, _group_of(subscriber), subscriber.using.app, *scopes)}
@@ -50,6 +49,7 @@ def enum_refusals(subscriber: BuiltSubscriber, broker: Broker) -> Iterator[str]:
             continue
         places = []
         if is_misformatted(member):
+            stored_names = _stored_names(subscriber, production_url(broker))
             places = [f"{what} {text!r}" for what, text in stored_names if f"{member}" in text]
         if any(scope is member for scope in scopes):
             places.append(f"its inbox's scope {repr(member)!r}")

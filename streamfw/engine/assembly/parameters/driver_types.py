@@ -36,8 +36,10 @@ def driver_mistake(name: str, hint: object, transactional: bool, place: RunLocat
         return None
     for base in cls.__mro__:
         scheme = _DRIVER_SCHEMES.get(base.__module__.partition(".")[0])
+        if scheme is None:
+            continue
         is_pool = _POOL_NAME.search(base.__name__) is not None
-        if scheme is not None and (is_pool or _CONNECTION_NAME.search(base.__name__)):
+        if is_pool or _CONNECTION_NAME.search(base.__name__):
             advice = _advice(name, cls.__name__, scheme, is_pool, transactional, place)
             return f"parameter {name!r}: nothing fills a plain {cls.__name__}: {advice}"
     return None

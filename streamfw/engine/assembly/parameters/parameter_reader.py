@@ -108,7 +108,7 @@ class ParameterReader:
         self.names: dict[str, Any] = {
             "_handler": handler,
             "_plain": portable_message,  # makes a message that can be sent to a process
-            "_session": lambda message: message.unit.connection,
+            "_session": _session_of,
             "_attempts": attempts or math.inf,
         }
         self.arguments: dict[str, str] = {}
@@ -129,6 +129,7 @@ class ParameterReader:
         self.pools: dict[str, tuple[type | None, Borrowed]] = {}  # the class and marker of each pool, by parameter
         self._placeholders = placeholders  # those of the subscriber's template
         self.template_values: list[tuple[str, object]] = []  # the placeholders that parameters take, with their types
+        self.defaults: tuple[tuple[str, object], ...] = ()  # the handler's parameters that have one, with their default
         self.provider_defaults: list[ProviderDefault] = []
         self.hints: dict[str, Any] = {}  # the handler's evaluated annotations
         self.errors: list[BuildError] = []  # the mistakes in the signature
@@ -185,13 +186,17 @@ class ParameterReader:
         """Return the error for a parameter that asks for something that streamfw cannot supply: an exception, the app,
         or another library's object. Return None for any other parameter.
         """
+        return faststream_mistake(name, hint, default) or self._unfilled_class_mistake(name, hint)
+
+    def _unfilled_class_mistake(self, name: str, hint: Any) -> str | None:
+        """Return the error for a parameter that asks for an exception, the app or an object of a driver, or None."""
         cls = class_of(split_markers(hint)[0])
         if cls in (Exception, BaseException):
             advice = 'for the error of a dead letter, take Annotated[str, Header("streamfw-error")]'
             return f"parameter {name!r}: nothing fills an exception: {advice}"
         if _is_app(cls):
             return f"parameter {name!r}: nothing fills an App: to publish, {_PUBLISH_ADVICE[self.place]}"
-        return faststream_mistake(name, hint, default) or driver_mistake(name, hint, self.transactional, self.place)
+        return driver_mistake(name, hint, self.transactional, self.place)
 
     def read_marked(self, parameter: Parameter, hint: Any) -> bool:
         """Read a parameter of the handler or of a provider. Return False if nothing says where its value comes from."""
@@ -215,11 +220,9 @@ class ParameterReader:
         try:
             hints = hints_of(function_of(self.handler))
             self.hints = hints
-            parameters = [
-                parameter
-                for parameter in signature_of(self.handler).parameters.values()
-                if parameter.name not in bound_keywords
-            ]
+            declared = signature_of(self.handler).parameters.values()
+            self.defaults = tuple((one.name, one.default) for one in declared if one.default is not one.empty)
+            parameters = [parameter for parameter in declared if parameter.name not in bound_keywords]
             for parameter in parameters:
                 self._require_type(parameter, hints.get(parameter.name))
         except Exception as error:  # Evaluating an annotation may raise anything.
@@ -277,7 +280,7 @@ class ParameterReader:
         elif (mistake := faststream_mistake(name, hint, parameter.default)) is not None:
             self.add_error(mistake)  # As the body, it would let a message set what was meant to come from the app.
         else:
-            if (mistake := self.foreign_mistake(name, hint, parameter.default)) is not None:
+            if (mistake := self._unfilled_class_mistake(name, hint)) is not None:
                 self.foreign_mistakes.append(mistake)
             if self.body is None:
                 self.decode_body_as(name, hint)
@@ -306,10 +309,11 @@ class ParameterReader:
             self.pools[name] = class_of(value_type), Borrowed(borrowed[-1].broker, blocking=borrowed[0].blocking)
             self.set_argument(name, f"_bound_{name}")
             return True
-        has_depends = dependency_in(hint, parameter.default) is not None
         # A session comes from the transaction, unless a provider can supply it: no transaction, `Depends`, and not
         # optional.
-        if session_in(hint) and (self.transactional or not has_depends or may_be_none(hint)):
+        if session_in(hint) and (
+            self.transactional or dependency_in(hint, parameter.default) is None or may_be_none(hint)
+        ):
             self._pass_transaction(name, value_type)
             return True
         for marker in markers:
@@ -469,6 +473,10 @@ def may_be_none(hint: Any) -> bool:
     """Return whether an annotation is a union with None."""
     hint, _ = split_markers(hint)
     return type(None) in get_args(hint) and get_origin(hint) in (typing.Union, types.UnionType)
+
+
+def _session_of(message: Any) -> Any:
+    return message.unit.connection
 
 
 def _bare_marker(hint: Any) -> str | None:
