@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import asyncpg
 
 from .sales import Sale, session_maker
-from .with_asyncpg import claim
+from .with_asyncpg import SESSION, claim
 from .work import AT_ONCE, TRANSACTIONS, Work
 
 DELETE = "delete from job where id = $1 and token = $2"
@@ -24,7 +24,7 @@ async def consume(work: Work) -> None:
                     await work.handle(order)
 
     maker = session_maker(work.plan.url)
-    claiming = await asyncpg.connect(work.plan.url)
+    claiming = await asyncpg.connect(work.plan.url, server_settings=SESSION)
     while True:
         token, rows = await claim(claiming, AT_ONCE)
         claimed = iter(rows)

@@ -8,7 +8,7 @@ import asyncpg
 from django.db import connection, transaction
 
 from . import django_sales
-from .with_asyncpg import claim
+from .with_asyncpg import SESSION, claim
 from .work import AT_ONCE, TRANSACTIONS, Work
 
 DELETE = "delete from job where id = %s and token = %s"
@@ -25,7 +25,7 @@ async def consume(work: Work) -> None:
                     work.handle_blocking(order)
 
     insert = django_sales.set_up(work.plan.url)
-    claiming = await asyncpg.connect(work.plan.url)
+    claiming = await asyncpg.connect(work.plan.url, server_settings=SESSION)
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(TRANSACTIONS))
     while True:
         token, rows = await claim(claiming, AT_ONCE)

@@ -119,6 +119,7 @@ JOBS = Comparison(
             real=20_000,
             unsettled="job where not is_done",
             written="job where is_done",
+            goal=0.75,
         ),
     ),
 )
@@ -128,7 +129,7 @@ ONCE = Comparison(
     ours=Side(OURS, "ours_once", real=1500, empty=1500, written="sale"),
     usual=replace(_PROCRASTINATE, module="with_procrastinate_once", real=1000, written="sale"),
     libraries=(
-        replace(_PGMQ, module="with_pgmq_once", real=1500, empty=1500, written="sale"),
+        replace(_PGMQ, module="with_pgmq_once", real=1500, empty=1500, written="sale", goal=1.2),
         Side(
             "DBOS",
             "with_dbos",
