@@ -56,10 +56,8 @@ class Supervisor:
     """Starts and stops tasks. The name of a task is an activity for health and the log, such as "renewing leases"."""
 
     def __init__(self, parent: Supervisor | None = None) -> None:
-        # A task and its errors are recorded in all of these, so that an ancestor can report and cancel them too.
-        self._self_and_ancestors: tuple[Supervisor, ...] = (
-            (self,) if parent is None else (self, *parent._self_and_ancestors)
-        )
+        # A task and its errors are recorded in all of these too, so that an ancestor can report and cancel them.
+        self._ancestors: tuple[Supervisor, ...] = () if parent is None else (parent, *parent._ancestors)
         self.tasks: set[asyncio.Task[object]] = set()
         """The running tasks, including those of children."""
         self._repeated: dict[str, asyncio.Task[None]] = {}  # the tasks of `repeat`, by name
@@ -101,7 +99,7 @@ class Supervisor:
         Its result or error is only for the callers that await the task, and there may be none.
         """
         task = asyncio.create_task(work, name=f"streamfw {name}")
-        for owner in self._self_and_ancestors:
+        for owner in (self, *self._ancestors):
             owner.tasks.add(task)
         task.add_done_callback(self._forget_task)
         return task
@@ -110,7 +108,7 @@ class Supervisor:
         """Run work once. Any error but `BrokerClosed` fails the owner. After `close`, the work does not start."""
         task = self.call(name, work)
         task.add_done_callback(lambda _: self._fail_owner_on_error(name, task))
-        if any(owner._closed for owner in self._self_and_ancestors):
+        if any(owner._closed for owner in (self, *self._ancestors)):
             task.cancel()
         return task
 
@@ -189,11 +187,11 @@ class Supervisor:
         shown_text, shown_until = self._step_errors.get(task, ("", 0.0))
         if text != shown_text or shown_until < time.monotonic():
             log.error("%s; trying again", text, exc_info=error)
-        for owner in self._self_and_ancestors:
+        for owner in (self, *self._ancestors):
             owner._step_errors[task] = text, time.monotonic() + seconds
 
     def _clear_step_error(self, task: object) -> None:
-        for owner in self._self_and_ancestors:
+        for owner in (self, *self._ancestors):
             owner._step_errors.pop(task, None)
 
     def _fail_owner_on_error(self, name: str, task: asyncio.Task[object]) -> None:
@@ -203,7 +201,7 @@ class Supervisor:
             return
         text = f"{name} failed: {summary_of(error)}"
         log.error("%s", text, exc_info=error)
-        for owner in self._self_and_ancestors:
+        for owner in (self, *self._ancestors):
             owner._failure = owner._failure or (text, error)
             if owner._on_failure is not None:
                 owner._on_failure(error)
@@ -218,7 +216,7 @@ class Supervisor:
         if self._repeated.get(name) is task:
             del self._repeated[name]
         self._clear_step_error(task)
-        for owner in self._self_and_ancestors:
+        for owner in (self, *self._ancestors):
             owner.tasks.discard(task)
 
     async def wait(self, timeout: float | None = None) -> bool:

@@ -83,7 +83,8 @@ class SubscriberLog:
         self._where = where
         self._attempts = subscription.attempts
         self._dead_letter = subscription.dead_letter
-        self._fields = {"subscriber": where, "source": subscription.name, "group": subscription.group}
+        self._source = subscription.name
+        self._group = subscription.group
         self._failure_counts: dict[tuple[str, str], int] = {}  # by the type and the place of the error
         self._forget_at = 0.0  # the monotonic time at which those counts start again
 
@@ -207,8 +208,9 @@ class SubscriberLog:
         """Log a record with the subscriber's fields. `error` adds only its type, and `exc_info` its traceback."""
         if not logger.isEnabledFor(level):
             return
-        fields: dict[str, object] = {**about(message), **self._fields} if message is not None else dict(self._fields)
         where = self._where
+        fields: dict[str, object] = {} if message is None else about(message)
+        fields.update(subscriber=where, source=self._source, group=self._group)
         if (worker := CURRENT_WORKER.get(None)) is not None and (case := worker.case_of(message)) is not None:
             fields["case"] = case
             where += f", case {case}"

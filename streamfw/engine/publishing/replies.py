@@ -227,13 +227,25 @@ def make_replier(send_reply: Callable[[str, object, Headers], Any], patterns: tu
     If the message asks for a reply and its address is allowed, the result is sent there. If the broker rejects the
     result for good, that error is raised, and the message becomes a dead letter.
     """
-    throttle = LogThrottle()
+    return _Replier(send_reply, patterns, where).reply_if_asked
 
-    def warn(kind: str, message: Message, address: str, reason: str) -> None:
-        if (suffix := throttle.record(kind)) is not None:
-            logger.warning("%s: no reply to %.300r, %s %s", where, address, reason, suffix, extra=about(message))
 
-    async def run_and_reply(message: Any, running: Awaitable[Any], address: str) -> Any:
+class _Replier:
+    """The state of `make_replier`. Each handler has one, and closures would be a dozen more objects."""
+
+    def __init__(
+        self, send_reply: Callable[[str, object, Headers], Any], patterns: tuple[str, ...], where: str
+    ) -> None:
+        self._send_reply = send_reply
+        self._patterns = patterns
+        self._where = where
+        self._throttle = LogThrottle()
+
+    def _warn(self, kind: str, message: Message, address: str, reason: str) -> None:
+        if (suffix := self._throttle.record(kind)) is not None:
+            logger.warning("%s: no reply to %.300r, %s %s", self._where, address, reason, suffix, extra=about(message))
+
+    async def _run_and_reply(self, message: Any, running: Awaitable[Any], address: str) -> Any:
         # The reply repeats these headers unchanged, because they need not be text.
         echoed_headers = {
             name: value for name in (CORRELATION_ID, INBOX_HEADER) if (value := message.headers.raw(name)) is not None
@@ -241,29 +253,29 @@ def make_replier(send_reply: Callable[[str, object, Headers], Any], patterns: tu
         result = await running
         if not is_value(result):  # an outcome such as `Retry` is no reply
             return result
-        if not is_allowed_address(address, patterns):
-            warn("forbidden", message, address, f"which replies_to= {patterns!r} does not allow")
+        if not is_allowed_address(address, self._patterns):
+            self._warn("forbidden", message, address, f"which replies_to= {self._patterns!r} does not allow")
             return result
         try:
-            await send_reply(address, result, Headers(echoed_headers))
+            await self._send_reply(address, result, Headers(echoed_headers))
         except Unroutable:
             if not address.startswith(_TEMPORARY_PREFIXES):  # otherwise the requester is gone
-                warn("unroutable", message, address, "because no queue takes it: create one, or correct the requester")
+                self._warn(
+                    "unroutable", message, address, "because no queue takes it: create one, or correct the requester"
+                )
         except Rejected as error:
             error.was_returned = True  # running the handler again cannot help
             raise
         return result
 
-    def reply_if_asked(message: Any, running: Awaitable[Any]) -> Awaitable[Any]:
+    def reply_if_asked(self, message: Any, running: Awaitable[Any]) -> Awaitable[Any]:
         if message.raw_headers is NO_HEADERS or message.raw_headers is None:  # no headers, so no reply address
             return running
         try:
             address = message._unmarked_headers.get(REPLY_TO)
         except ArgumentError:  # unreadable headers ask for nothing
             address = None
-        return running if address is None else run_and_reply(message, running, address)
-
-    return reply_if_asked
+        return running if address is None else self._run_and_reply(message, running, address)
 
 
 def with_replies(call: Call, replier: Replier) -> Call:

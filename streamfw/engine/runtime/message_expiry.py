@@ -47,7 +47,6 @@ class Expiry:
 
     def __init__(self, plan: PumpPlan) -> None:
         self._plan = plan
-        self._log = SubscriberLog(plan.where, plan.subscription)
         self.checks_all = plan.max_age is not None or plan.superseded is not None
         self._quiet_until: dict[str, float] = {}  # by the text of a warning: when it may be logged again
         self._counts: dict[str, int] = {}  # by the text of a warning: how often its problem has occurred
@@ -136,4 +135,5 @@ class Expiry:
         if (now := time.monotonic()) >= self._quiet_until.get(problem, now):
             self._quiet_until[problem] = now + _WARNING_INTERVAL
             text = "message %s %s (%d so far; logged at most once per minute)"
-            self._log(logging.WARNING, text, one_line(message.message_id), problem, count, message=message)
+            log = SubscriberLog(self._plan.where, self._plan.subscription)
+            log(logging.WARNING, text, one_line(message.message_id), problem, count, message=message)

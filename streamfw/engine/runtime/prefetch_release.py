@@ -12,6 +12,7 @@ one key or partition, which run in order.
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
+from functools import cached_property
 from typing import Final
 
 from streamfw.broker import Delivery, Source
@@ -140,7 +141,11 @@ class PrefetchRelease:
         `Source.note_attempt`.
         """
         overrides_note_attempt = type(self._lifecycle.source).note_attempt is not Source.note_attempt
-        return self._plan.stores_attempts and (self._plan.capabilities.retry or overrides_note_attempt)
+        return self._broker_stores_attempts and (self._plan.capabilities.retry or overrides_note_attempt)
+
+    @cached_property
+    def _broker_stores_attempts(self) -> bool:
+        return self._plan.stores_attempts()
 
     def _release(self, deliveries: Sequence[Delivery]) -> None:
         """Queue the release of deliveries. If one has a lane, block fetching until that release is settled."""

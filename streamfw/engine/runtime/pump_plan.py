@@ -84,7 +84,8 @@ class PumpPlan(msgspec.Struct, kw_only=True):
     max_bytes: int = 64 * 1024 * 1024  # the most bytes of all fetched bodies together
     held: int = 10_000  # how many messages may wait for a retry or a limit, or behind one that does
     retries_hold_key: bool = True  # with an order, the later messages of a key wait behind a retry
-    stores_attempts: bool = False  # the broker keeps a message's count of attempts when it leaves the process
+    # Whether the broker keeps a message's count of attempts when it leaves the process. It is slow, and seldom needed.
+    stores_attempts: Callable[[], bool] = lambda: False
     limiter: Limiter | None = None  # makes handlers wait for the subscriber's limits
     recorder: OutcomeRecorder | None = None
     streak: FailureStreak | None = None  # detects that every message fails in this process

@@ -87,3 +87,8 @@ async def test_equal_work_is_done_once_for_all_subscribers():
 
 async def test_a_subscriber_without_limits_makes_no_parts_for_them():
     assert (await calls_of_a_test(plain(1)))["Reservations.__init__"] == 0
+
+
+async def test_the_promises_of_the_broker_are_not_worked_out_for_each_subscriber():
+    one, five = [await calls_of_a_test(plain(size)) for size in (1, 5)]
+    assert five["standing_of"] == one["standing_of"]

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import NamedTuple, cast
 
-from streamfw.broker import Broker, Delivery, Source, Subscription
+from streamfw.broker import Delivery, Source, Subscription
 from streamfw.component import UsingSubscriber
 from streamfw.engine.assembly.built_app import AppDeclaration, BuiltSubscriber
 from streamfw.engine.assembly.calls.wrappers import dead_letter_publisher, in_own_task
@@ -117,17 +117,57 @@ def build_layers(
     streak = FailureStreak(log, declaration.batch is not None)  # counts failures in a row, for health
     policy = _make_policy(declaration, using, app, log, stack.recorder, None if is_relay else streak)
     observe, durations = _make_observer(declaration, subscription, app, system_of(broker), model)
-    stores_attempts = _stores_attempts(broker, subscription)
-    transactions = services.transactions
-    path = services.paths[declaration.broker]
+    shared = _SharedLayers(
+        services=services,
+        declaration=declaration,
+        transaction=transaction,
+        using=using,
+        call=call,
+        compiled=compiled,
+        stack=stack,
+        limiter=limiter,
+        watches=watches,
+        log=log,
+        streak=streak,
+        policy=policy,
+        observe=observe,
+        is_relay=is_relay,
+    )
+    return shared.make_plan, durations
 
-    def make_plan(source: Callable[[], Source]) -> PumpPlan:
+
+class _SharedLayers(NamedTuple):
+    """What `build_layers` has made for all pumps of a subscriber. A closure would take one object for each field."""
+
+    services: Services
+    declaration: Declaration
+    transaction: TransactionPlan
+    using: UsingSubscriber
+    call: Call  # with the layers inside the transaction
+    compiled: Compiled
+    stack: _MiddlewareStack
+    limiter: Limiter | None
+    watches: list[FetchObserver]
+    log: SubscriberLog
+    streak: FailureStreak
+    policy: Policy
+    observe: Callable[[Call], Call]
+    is_relay: bool
+
+    def make_plan(self, source: Callable[[], Source]) -> PumpPlan:
         """Add the transaction and the outer layers, and return the plan for one pump.
 
         `source` returns its open source.
         """
-        in_transaction, sharing = transactions.wrap_in_transaction(declaration, transaction, using, call, source)
-        full_call = log.each(observe(in_transaction))
+        services = self.services
+        declaration = self.declaration
+        using = self.using
+        stack = self.stack
+        limiter = self.limiter
+        in_transaction, sharing = services.transactions.wrap_in_transaction(
+            declaration, self.transaction, using, self.call, source
+        )
+        full_call = self.log.each(self.observe(in_transaction))
         if declaration.letters_of is not None:
             full_call = with_restore(full_call)  # the message goes on as a dead letter, so undo changes to it
         if stack.recorder is not None:
@@ -139,35 +179,39 @@ def build_layers(
 
         return PumpPlan(
             where=declaration.where,
-            subscription=subscription,
+            subscription=using.subscription,
             capabilities=using.capabilities,
             call=full_call,
-            policy=policy,
+            policy=self.policy,
             workers=declaration.workers,
             # A shared transaction takes its messages like a batch.
             batch=Batch(declaration.commit.count) if declaration.commit else declaration.batch,
             has_middleware=stack.has_user_middleware,
-            transactional=is_transactional,
+            transactional=self.transaction.database is not None,
             sharing=sharing,
-            decode=compiled.decode,
+            decode=self.compiled.decode,
             timeout=declaration.timeout,
             max_age=declaration.max_age,
-            expired=None if is_relay else declaration.expired,
+            expired=None if self.is_relay else declaration.expired,
             superseded=None if declaration.superseded_at is None else SupersededRuns(declaration.superseded_at),
             prefetch=declaration.prefetch,
             max_bytes=declaration.max_bytes,
             held=declaration.held,
             retries_hold_key=declaration.retries_hold_key,
-            stores_attempts=stores_attempts,
+            stores_attempts=self.stores_attempts,
             limiter=limiter,
             recorder=stack.recorder,
-            streak=streak,
-            watches=[] if is_relay else watches,
-            dead_letter=dead_letter_publisher(subscription, partial(app.connection, declaration.broker)),
-            reachability=path.reachability,
+            streak=self.streak,
+            watches=[] if self.is_relay else self.watches,
+            dead_letter=dead_letter_publisher(using.subscription, partial(services.app.connection, declaration.broker)),
+            reachability=services.paths[declaration.broker].reachability,
         )
 
-    return make_plan, durations
+    def stores_attempts(self) -> bool:
+        """Return whether the broker promises to keep the count of a message's attempts for this subscription."""
+        broker = self.services.brokers[self.declaration.broker]
+        standing = standing_of(broker, self.using.subscription)  # the broker's exceptions to the promises
+        return standing.unknown is None and "count lasts" not in standing.exceptions
 
 
 def _stack_middleware(
@@ -310,12 +354,6 @@ def _make_observer(
         system=broker_system,
     )
     return app.observation.around_handler(facts, declaration.durations, shared_durations)
-
-
-def _stores_attempts(broker: Broker, subscription: Subscription) -> bool:
-    """Return whether the broker promises to keep the count of a message's attempts for this subscription."""
-    standing = standing_of(broker, subscription)  # the broker's exceptions to the promises
-    return standing.unknown is None and "count lasts" not in standing.exceptions
 
 
 def _limit_call(call: Call, limiter: Limiter, recorder: JobRecorder | None, batch: bool) -> Call:
