@@ -16,6 +16,7 @@ from streamfw.contracts.store import sql
 from streamfw.inbox import Inbox
 from streamfw.orm.base import Orm
 from streamfw.orm.django import Database
+from streamfw.orm.joining.hooks import install_hooks
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw_postgres import Transaction
 from streamfw_postgres.store import transaction
@@ -134,6 +135,7 @@ def loans(monkeypatch):
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("orm", ORMS)
 async def test_a_backlog_needs_one_loan_and_a_commit_for_each_message(shop, loans, orm, source):
+    install_hooks()  # as another engine with `join=True` would
     await Service(shop, orm, source).work_off()
     assert (await shop.sales(), await shop.commits()) == (list(range(COUNT)), [1] * COUNT)
     assert (len(loans), len(await shop.marks())) == (2, COUNT)
