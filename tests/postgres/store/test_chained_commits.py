@@ -280,7 +280,7 @@ async def test_a_hook_of_django_runs_before_the_next_transaction(shop):
 
 
 @pytest.mark.parametrize("orm", ["async psycopg", "psycopg"])
-async def test_our_statements_are_prepared_again_after_psycopg_has_dropped_them(shop, caplog, orm):
+async def test_our_statements_are_prepared_again_after_psycopg_has_dropped_them(shop, loans, caplog, orm):
     def roll_a_savepoint_back(session):
         with suppress(DBAPIError), session.begin_nested():
             session.execute(text("select 1 / 0"))
@@ -293,7 +293,7 @@ async def test_our_statements_are_prepared_again_after_psycopg_has_dropped_them(
     await service.work_off()
     assert len(service.values) == 4
     assert all(service.values)
-    assert not caplog.records
+    assert (len(loans), caplog.records) == (2, [])
 
 
 @pytest.mark.parametrize("orm", ["psycopg", "django"])
