@@ -24,6 +24,9 @@ MAX_PREFETCH: Final = 2000  # of a quorum queue
 # The most that is read only to keep the order of a queue.
 _MAX_REORDERED_MESSAGES: Final = 10_000
 _MAX_REORDERED_BYTES: Final = 64 * 1024 * 1024
+# That is read in growing steps, because the size of a message is unknown until it has arrived.
+_FIRST_REORDER_STEP: Final = 8
+_MAX_REORDER_STEP: Final = 256
 _IDLE_SECONDS: Final = 1.0  # after this time without a message, a consumer checks whether any are left
 
 
@@ -143,11 +146,15 @@ class KeptQueueBrowser(ConsumingBrowser):
         estimated_bytes = remaining * self._received_bytes / self._received_count
         if remaining > _MAX_REORDERED_MESSAGES or estimated_bytes > _MAX_REORDERED_BYTES:
             return
-        while self._was_last_redelivered and remaining > 0:
-            deliveries = await self._receive(min(remaining, MAX_PREFETCH))
-            if not deliveries:
+        byte_limit = self._received_bytes + _MAX_REORDERED_BYTES
+        step = _FIRST_REORDER_STEP
+        while self._was_last_redelivered and remaining > 0 and self._received_bytes < byte_limit:
+            sizes = [len(delivery.body) for delivery in await self._receive(min(remaining, step))]
+            if not sizes:
                 return
-            remaining -= len(deliveries)
+            remaining -= len(sizes)
+            fitting_count = (byte_limit - self._received_bytes) // max(1, *sizes)
+            step = max(1, min(4 * step, _MAX_REORDER_STEP, fitting_count))
 
 
 class ProbingBrowser(ConsumingBrowser):

@@ -627,10 +627,15 @@ async def _require_dead_letter_target(declarer: Declarer, name: str, where: str)
 async def is_kept_name(declarer: Declarer, name: str) -> bool:
     """Return whether streamfw stores the messages of this name in a queue of the same name. Raises a `BrokerError`.
 
-    If not, a queue with that name belongs to another program.
+    If not, a queue with that name belongs to another program. Both exchanges of `declare_kept_name` must exist, because
+    0.10 has left the first one behind when the server refused the queue.
     """
+    kept_exchange = f"{name}{_KEPT_SUFFIX}"
+    if len(kept_exchange) > MAX_EXCHANGE_NAME_LENGTH:
+        return False
     try:
-        await _require_exchange(declarer, f"{name}{_KEPT_SUFFIX}", f"{name!r}")
+        await _require_exchange(declarer, kept_exchange, f"{name!r}")
+        await _require_exchange(declarer, name, f"{name!r}")
     except NotFound:
         return False
     return True
@@ -654,8 +659,8 @@ async def declare_kept_name(declarer: Declarer, name: str, where: str) -> None:
     ``<name>.kept``, and from there to the queue `name`.
     """
     async with declarer.declarations(f"{where}: declaring the dead letter {name!r}") as channel:
+        await _declare_kept_queue(channel, name)  # first, because the exchanges mark the queue as streamfw's
         await channel.exchange_declare(f"{name}{_KEPT_SUFFIX}", exchange_type="fanout", durable=True)
-        await _declare_kept_queue(channel, name)
         await channel.queue_bind(name, f"{name}{_KEPT_SUFFIX}")
         await _declare_fanout(channel, name)
 

@@ -344,6 +344,50 @@ async def test_looks_of_any_length_keep_the_order(
         assert [int(message.body) for message in await letters.list(2000)] == list(range(1200))
 
 
+async def test_a_short_look_reads_few_of_the_large_letters_behind_a_small_one(
+    connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("streamfw_rabbit.admin.consuming_browsers._MAX_REORDERED_BYTES", 20_000)
+    async with kept(connection, other, 1) as dead:
+        await send(connection, *(outgoing(dead, bytes(1000)) for _ in range(100)))
+        await other.left(dead, 101)
+        letters = await connection.dead_letters(dead)
+        for _ in range(2):
+            assert [message.body for message in await letters.list(1)] == [b"0"]
+        channel = await other.channel()
+        were_delivered = [(await channel.basic_get(dead, no_ack=True)).redelivered for _ in range(101)]
+        assert sum(were_delivered) <= 21
+
+
+@pytest.mark.parametrize("left_by", ["a refused start", "an older release"])
+async def test_a_refused_declaration_does_not_make_another_clients_queue_ours(
+    connection: RabbitConnection, other: Raw, left_by: str
+) -> None:
+    """Ours are read by a consumer, whose end would delete this queue."""
+    name = new_name()
+    dead = f"{name}.dead"
+    channel = await other.channel()
+    await channel.queue_declare(dead, durable=True, auto_delete=True)
+    await other.publish("", dead)
+    if left_by == "a refused start":
+        await channel.exchange_declare(dead, exchange_type="fanout", durable=True)
+        with pytest.raises(TopologyMismatch):
+            async with member(connection, name, dead_letter=dead):
+                pass
+    else:
+        await channel.exchange_declare(f"{dead}.kept", exchange_type="fanout", durable=True)
+    assert len(await (await connection.dead_letters(dead)).list()) == 1
+    await other.left(dead, 1)
+
+
+async def test_a_queue_whose_name_is_too_long_for_an_exchange_is_listed(
+    connection: RabbitConnection, other: Raw
+) -> None:
+    dead = await other.declare(new_name().ljust(123, "x"))
+    await other.publish("", dead)
+    assert len(await (await connection.dead_letters(dead)).list()) == 1
+
+
 async def test_a_requeue_keeps_the_order_of_each_origin_and_of_those_that_stay(
     connection: RabbitConnection, other: Raw
 ) -> None:
