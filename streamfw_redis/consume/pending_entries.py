@@ -210,7 +210,7 @@ class PendingEntries:
 
     def idle_check_arguments(self, last_id: bytes) -> tuple[Argument, ...]:
         """Return this consumer's arguments for `scripts.CHECK_IDLE`. `last_id` is the group's last delivered id."""
-        return self._group, self._consumer, self._presence_ms, len(self._all_groups), last_id
+        return self._group, self._consumer, self._presence_ms, len(self._all_groups), last_id, self.other_processes
 
     async def leave(self) -> None:
         """Release all entries, and remove the consumer."""

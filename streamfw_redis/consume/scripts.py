@@ -361,9 +361,9 @@ return answer
 # Polls for several idle consumers at once. Returns the indexes, from 0, of those for which `SWEEP` or `CLAIM` may have
 # work. Records that the others are present.
 # Unlike the other scripts, it has five keys per consumer: the shared stream, the own stream, the members, and the
-# delayed entries of both streams. Argument 1 is the time within which a delayed entry counts as work. Five arguments
+# delayed entries of both streams. Argument 1 is the time within which a delayed entry counts as work. Six arguments
 # per consumer follow: its group, its name, how long it counts as present, and what its last poll has seen: the number
-# of groups of the shared stream, and the last delivered id.
+# of groups of the shared stream, the last delivered id, and the number of other consumers that are present.
 CHECK_IDLE: Final = Script(
     GROUP_LUA
     + """
@@ -379,13 +379,22 @@ local function is_idle(later, own_later, group_count, last_id)
     and (call('EXISTS', later, own_later) == 0
       or call('ZCOUNT', later, '-inf', soon) + call('ZCOUNT', own_later, '-inf', soon) == 0)
 end
-for at = 1, #ARGV - 1, 5 do
-  STREAM, OWN, MEMBERS, group, me = KEYS[at], KEYS[at + 1], KEYS[at + 2], ARGV[at + 1], ARGV[at + 2]
+local function count_others()
+  local members, others = call('HGETALL', MEMBERS), 0
+  for at = 1, #members, 2 do
+    if members[at] ~= '' and members[at] ~= me and now < cjson.decode(members[at + 1])[3] then others = others + 1 end
+  end
+  return others
+end
+for index = 0, (#ARGV - 1) / 6 - 1 do
+  local later, own_later, span, group_count, last_id, others
+  STREAM, OWN, MEMBERS, later, own_later = unpack(KEYS, 5 * index + 1, 5 * index + 5)
+  group, me, span, group_count, last_id, others = unpack(ARGV, 6 * index + 2, 6 * index + 7)
   local epoch, lease = member(me)
-  if epoch and is_idle(KEYS[at + 3], KEYS[at + 4], tonumber(ARGV[at + 4]), ARGV[at + 5]) then
-    alive(epoch, lease, ARGV[at + 3])
+  if epoch and is_idle(later, own_later, tonumber(group_count), last_id) and count_others() == tonumber(others) then
+    alive(epoch, lease, span)
   else
-    table.insert(with_work, (at - 1) / 5)
+    table.insert(with_work, index)
   end
 end
 return with_work

@@ -135,6 +135,14 @@ async def test_a_source_that_rests_learns_of_a_new_group(own_redis, client):
         await eventually(lambda: b"other" in idle.source._pending._streamfw_groups)
 
 
+async def test_a_source_that_rests_learns_of_other_processes(own_redis):
+    """While its workers are busy, it leaves new messages to them."""
+    async with resting(own_redis) as (idle, _):
+        async with resting(own_redis):
+            await eventually(lambda: idle.source._has_others)
+        await eventually(lambda: not idle.source._has_others)
+
+
 async def test_a_lost_group_is_created_again(own_redis, client):
     handled = []
 
