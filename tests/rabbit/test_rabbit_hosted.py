@@ -136,7 +136,7 @@ async def test_short_tokens_are_renewed_in_time_and_an_expired_one_is_outlasted(
         seen.add(number)
 
     broker = broker_of(hosted, password=lambda: stuck[0] if stuck else token(life=6), publish_timeout=3)
-    app = App(handle, brokers={"default": broker})
+    app = App(handle, name="default", brokers={"default": broker})
     async with app.running():
         for number in range(14):
             await app.publish("orders", number)
