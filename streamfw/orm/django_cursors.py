@@ -1,9 +1,12 @@
-"""Shows the statements of Django's cursors as text, including those that pass its ``execute_wrappers`` by."""
+"""Shows the statements of Django's cursors as text, including those that pass its ``execute_wrappers`` by.
+
+It also collects the cursors that live on the server.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Generator
+from contextlib import closing, contextmanager
 from functools import cache, partial
 from types import FunctionType
 from typing import Final, TypeAlias
@@ -28,6 +31,25 @@ def text_of(sql: object, connection: BaseDatabaseWrapper) -> str:
         return sql.decode(errors="replace")
     as_string = getattr(sql, "as_string", None)
     return "" if as_string is None else str(as_string(connection.connection))
+
+
+@contextmanager
+def collect_server_cursors(connection: BaseDatabaseWrapper, cursors: list[CursorWrapper]) -> Generator[None]:
+    """Add to `cursors` each cursor that Django declares on Postgres in this block, as it does for ``iterator()``."""
+    if connection.vendor != "postgresql" or "chunked_cursor" in vars(connection):  # an outer block collects them
+        yield
+        return
+    declare = connection.chunked_cursor
+
+    def chunked_cursor() -> CursorWrapper:
+        cursors.append(declare())
+        return cursors[-1]
+
+    vars(connection)["chunked_cursor"] = chunked_cursor  # shadows the method on this one instance
+    try:
+        yield
+    finally:
+        vars(connection).pop("chunked_cursor", None)
 
 
 def function_may_write(connection: BaseDatabaseWrapper, call: str) -> bool:

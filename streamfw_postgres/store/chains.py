@@ -31,8 +31,9 @@ from .lending import return_loan
 from .scripts import Statement
 from .unit import TransactionMarks, forget_transaction
 
-MAX_LOAN_SECONDS: Final = 1.0
-"""After so long, an ORM gets its connection back, so that its pool can recycle or replace it."""
+MAX_CHAIN_SECONDS: Final = 1.0
+"""After so long, a commit begins nothing. A session reports its writes to autovacuum only while it is idle, and an
+ORM's pool may want to recycle the connection."""
 SHORTEN_LOCK_TIMEOUT: Final[Statement] = (
     "select pg_catalog.set_config('lock_timeout', $1::text, true) where "
     "pg_catalog.set_config('streamfw.lock_timeout', pg_catalog.current_setting('lock_timeout'), true) is not null",
@@ -42,14 +43,10 @@ SHORTEN_LOCK_TIMEOUT: Final[Statement] = (
 
 
 class Lent(NamedTuple):
-    """An ORM's connection.
-
-    `since` is when the ORM lent it, by the monotonic clock. `isolation` is the level at which its transactions begin.
-    """
+    """An ORM's connection, and the level at which its transactions begin."""
 
     lender: object
     loan: Loan
-    since: float
     isolation: Isolation | None
 
 
@@ -57,11 +54,13 @@ class ChainedTransaction(NamedTuple):
     """An open transaction that no handler has seen.
 
     `connection` belongs to `pool`, unless it is `lent`. `marks_statement` has inserted the marks of the inbox, if any.
+    `since` is when the first transaction of the chain began, by the monotonic clock.
     """
 
     pool: HandlerPool
     connection: Pooled
     marks_statement: Statement | None
+    since: float
     lent: Lent | None
 
     def fits(self, marks: TransactionMarks | None) -> bool:

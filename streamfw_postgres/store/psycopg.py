@@ -24,7 +24,7 @@ from streamfw.contracts.store.sql import in_thread
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw_postgres.private import PSYCOPG, call_when_deallocated, force_autocommit
 
-from .psycopg_scripts import run_in_loop
+from .psycopg_scripts import read_status, try_to_send
 
 _PARAMETER: Final = re.compile(r"\$(\d+)")
 _prepared_by_connection: Final = WeakKeyDictionary[object, set[str]]()
@@ -42,17 +42,15 @@ class PsycopgLink:
     async def execute(self, sql: str, *values: object) -> str:
         """Return the status of the last statement."""
         driver = self._driver
-        # If a thread has the lock, its statement must end first.
-        if not values and isinstance(driver, psycopg.Connection) and driver.lock.acquire(blocking=False):
+        if not values and isinstance(driver, psycopg.Connection):
             try:
-                return await run_in_loop(driver, sql)
+                if try_to_send(driver, sql):  # otherwise a thread uses the connection, and must finish first
+                    return await read_status(driver)
             except psycopg.Error as error:
                 raise _asyncpg_error(error) from error
             except asyncio.CancelledError:
                 self.terminate()  # nothing would read the reply
                 raise
-            finally:
-                driver.lock.release()
         return (await self._run(sql, values, wants_rows=False))[0]
 
     async def fetch(self, sql: str, *values: object) -> list[TupleRow]:

@@ -16,14 +16,25 @@ from psycopg.pq.abc import PGresult
 from psycopg.waiting import Ready, Wait
 
 
-async def run_in_loop(connection: psycopg.Connection, script: str) -> str:
-    """Send a script, and return its last status. Raises the errors of psycopg.
+def try_to_send(connection: psycopg.Connection, script: str) -> bool:
+    """Begin to send a script. Return False if a thread has the connection's lock. Raises the errors of psycopg.
 
-    The caller holds the connection's lock. After a cancellation, the connection cannot be used.
+    The lock is not kept until the reply, because a finalizer that closes a cursor would block the event loop for ever.
+    libpq itself refuses any other statement until then.
     """
-    encoding = connection.info.encoding
+    encoded = script.encode(connection.info.encoding)
+    if not connection.lock.acquire(blocking=False):
+        return False
+    try:
+        connection.pgconn.send_query(encoded)
+    finally:
+        connection.lock.release()
+    return True
+
+
+async def read_status(connection: psycopg.Connection) -> str:
+    """Return the last status of the script that was sent. After a cancellation, the connection cannot be used."""
     pgconn = connection.pgconn
-    pgconn.send_query(script.encode(encoding))
     steps = generators.execute(pgconn)
     try:
         wait = next(steps)
@@ -33,7 +44,7 @@ async def run_in_loop(connection: psycopg.Connection, script: str) -> str:
         results: list[PGresult] = end.value
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:
-            raise error_from_result(result, encoding=encoding)
+            raise error_from_result(result, encoding=connection.info.encoding)
     return (results[-1].command_status or b"").decode()
 
 

@@ -24,7 +24,7 @@ TRANSACTIONS: Final = PrivateParts(
     "its ORM cannot share the transaction of a message",
     {
         _CONNECTION: "connection in_atomic_block inc_thread_sharing needs_rollback queries_log run_on_commit "
-        "savepoint_ids wrap_database_errors",
+        "savepoint_ids chunked_cursor wrap_database_errors",
         "django.db.utils:ConnectionHandler": "create_connection",
     },
 )

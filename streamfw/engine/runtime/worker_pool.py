@@ -166,10 +166,7 @@ class WorkerPool:
             if message is None:
                 if queue.is_closed:
                     return
-                # Clear the last call's variables, so that an idle worker keeps no body in memory.
-                snapshot = None
-                result = None
-                outcome = None
+                snapshot = None  # an idle worker keeps no body in memory
                 self._callbacks.on_worker_idle()
                 self.notify_if_idle()
                 await queue.wait_for_messages()
@@ -186,6 +183,8 @@ class WorkerPool:
                 outcome = ACK if result is None else self._decide(worker, message, snapshot, result)
                 self._settle_one(worker, message, outcome)
                 worker.finish_call()
+                result = None  # An error keeps the handler's variables, whose finalizers may use a connection.
+                outcome = None
 
             # Replace this task if the handler has changed its context, or if it was cancelled.
             context = context_if_unchanged(context)

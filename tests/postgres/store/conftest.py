@@ -49,9 +49,9 @@ class Shop:
 
 
 @pytest.fixture
-def endless_loans(monkeypatch):
-    """A chain of transactions keeps an ORM's connection however slow the machine is."""
-    monkeypatch.setattr("streamfw_postgres.store.transaction.MAX_LOAN_SECONDS", float("inf"))
+def endless_chains(monkeypatch):
+    """A chain of transactions goes on however slow the machine is."""
+    monkeypatch.setattr("streamfw_postgres.store.transaction.MAX_CHAIN_SECONDS", float("inf"))
 
 
 @pytest.fixture

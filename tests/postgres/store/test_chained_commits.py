@@ -1,11 +1,14 @@
 """Chained commits through each ORM, for a message in the database's own queue and for one of another broker."""
 
+import asyncio
 import inspect
 from contextlib import asynccontextmanager, suppress
 
+import psycopg
 import pytest
 from django.db import connections
 from django.db import transaction as django_transaction
+from psycopg.pq import TransactionStatus
 from sqlalchemy import URL, NullPool, create_engine, event, text
 from sqlalchemy.exc import DBAPIError, ResourceClosedError
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
@@ -20,12 +23,14 @@ from streamfw.orm.joining.hooks import install_hooks
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw_postgres import Transaction
 from streamfw_postgres.store import transaction
-from tests.helpers import eventually, pumps_of
+from streamfw_postgres.store.psycopg import PsycopgLink
+from tests.helpers import PATIENCE, eventually, pumps_of
+from tests.postgres.postgres_kit import kit
 from tests.services.django import alias_of
 
 from .conftest import AT_ONCE
 
-pytestmark = pytest.mark.usefixtures("endless_loans")
+pytestmark = pytest.mark.usefixtures("endless_chains")
 
 SESSIONS = ["asyncpg", "async psycopg", "psycopg"]
 ORMS = [*SESSIONS, "django"]
@@ -256,11 +261,54 @@ async def test_a_pool_without_a_spare_connection_gets_each_one_back(shop, loans,
     assert len(loans) == 1 + COUNT
 
 
-@pytest.mark.parametrize("orm", ORMS)
-async def test_a_pool_gets_its_connection_back_in_time(shop, loans, monkeypatch, orm):
-    monkeypatch.setattr(transaction, "MAX_LOAN_SECONDS", 0)
+@pytest.mark.parametrize("orm", ["plain", *ORMS])
+async def test_a_chain_ends_in_time(shop, monkeypatch, orm):
+    """Postgres counts a session's writes, and so starts autovacuum, only when that is idle."""
+    monkeypatch.setattr(transaction, "MAX_CHAIN_SECONDS", 0)
+    monkeypatch.setattr(transaction, "offer_chained", None)
     await Service(shop, orm).work_off()
-    assert len(loans) == 1 + COUNT
+    assert await shop.sales() == list(range(COUNT))
+
+
+@pytest.mark.parametrize("fails", [True, False])
+async def test_a_cursor_of_django_that_is_closed_late_harms_no_other_message(shop, fails):
+    open_cursors = []
+
+    def leave_a_cursor_open(_):
+        while open_cursors:
+            open_cursors.pop().close()  # as the garbage collector does for a half-read `iterator()`
+        if service.calls[-1] % 3 == 0:
+            open_cursors.append(connections[service.alias].chunked_cursor())
+            open_cursors[-1].execute("select 1")
+            assert not fails
+
+    service = Service(shop, "django", plan=lambda n: [leave_a_cursor_open])
+    good = [n for n in range(COUNT) if n % 3 or not fails]
+    await service.work_off(acked=len(good))
+    assert await shop.sales() == good
+
+
+async def test_a_finalizer_in_the_event_loop_may_take_the_lock_of_psycopg(shop):
+    with psycopg.connect(shop.database.dsn) as driver:
+        await shop.sql.execute("select pg_advisory_lock(1)")
+        script = asyncio.create_task(PsycopgLink(driver).execute("select pg_advisory_lock(1)"))
+        await eventually(lambda: driver.info.transaction_status == TransactionStatus.ACTIVE)
+        is_locked = driver.lock.locked()
+        await shop.sql.execute("select pg_advisory_unlock(1)")
+        assert (await script, is_locked) == ("SELECT 1", False)
+
+
+@pytest.mark.parametrize("is_borrowed", [False, True])
+async def test_a_connection_that_asyncpg_has_aborted_frees_its_slot(shop, is_borrowed):
+    """asyncpg skips its cleanup if the server's last error and the end of the socket arrive together."""
+    async with kit(shop.database, pool_size=1) as on:
+        pool = on.connection.pool
+        if is_borrowed:
+            pool = await pool.asyncpg_pool()
+        for _ in range(2):
+            connection = await asyncio.wait_for(pool.acquire(), PATIENCE)
+            connection._con._protocol.abort()
+            await pool.release(connection)
 
 
 async def test_a_hook_of_django_runs_before_the_next_transaction(shop):

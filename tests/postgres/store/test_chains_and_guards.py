@@ -24,6 +24,7 @@ def before_its_commit(fence=()):
     unit.following = Mock(PostgresDelivery)
     unit.link = session(execute=None, fetch=None)
     unit._prepared = set()
+    unit._chain_began = float("inf")
     return unit
 
 
@@ -44,7 +45,6 @@ def test_what_keeps_a_commit_with_an_inbox_from_beginning_the_next_transaction(r
     elif reason == "orm":
         unit.loan = Mock(_may_continue=lambda: False)
         unit._lent_isolation = "read_committed"
-        unit._kept_since = float("inf")
         unit._pool.direct_lenders = {None}
     assert unit._commit() == ("plain" if reason else "chained")
 

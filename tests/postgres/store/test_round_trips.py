@@ -19,6 +19,8 @@ from tests.services.proxy import Proxy
 
 from .conftest import AT_ONCE
 
+pytestmark = pytest.mark.usefixtures("endless_chains")
+
 
 class Counting(Proxy):
     """Counts the times that a handler's connection speaks after the server has."""
@@ -61,7 +63,6 @@ def passing(message, call_next):
         ("session", "orders", {"timeout": 600}, 2),
     ],
 )
-@pytest.mark.usefixtures("endless_loans")
 async def test_a_message_costs_one_or_two_round_trips(shop, kind, source, options, ours):
     seen = []
 
