@@ -183,8 +183,7 @@ class WorkerPool:
                 outcome = ACK if result is None else self._decide(worker, message, snapshot, result)
                 self._settle_one(worker, message, outcome)
                 worker.finish_call()
-                result = None  # An error keeps the handler's variables, whose finalizers may use a connection.
-                outcome = None
+                del result, outcome  # An error keeps the handler's variables, whose finalizers may use a connection.
 
             # Replace this task if the handler has changed its context, or if it was cancelled.
             context = context_if_unchanged(context)

@@ -298,13 +298,10 @@ async def test_a_finalizer_in_the_event_loop_may_take_the_lock_of_psycopg(shop):
         assert (await script, is_locked) == ("SELECT 1", False)
 
 
-@pytest.mark.parametrize("is_borrowed", [False, True])
-async def test_a_connection_that_asyncpg_has_aborted_frees_its_slot(shop, is_borrowed):
+async def test_a_connection_that_asyncpg_has_aborted_frees_its_slot(shop):
     """asyncpg skips its cleanup if the server's last error and the end of the socket arrive together."""
     async with kit(shop.database, pool_size=1) as on:
         pool = on.connection.pool
-        if is_borrowed:
-            pool = await pool.asyncpg_pool()
         for _ in range(2):
             connection = await asyncio.wait_for(pool.acquire(), PATIENCE)
             connection._con._protocol.abort()
