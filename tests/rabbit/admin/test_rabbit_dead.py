@@ -17,8 +17,9 @@ from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable, Unro
 from streamfw.message import ERROR, ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, Outgoing
 from streamfw_rabbit import Exchange, RabbitQueue, TopologyMismatch
 from streamfw_rabbit.admin.browser import QueueBrowser, TakenMessage, browse_queue
+from streamfw_rabbit.admin.consuming_browsers import KeptQueueBrowser
 from streamfw_rabbit.admin.requeue import adopt_dead_letters
-from streamfw_rabbit.amqp.channel import Properties, Receipts
+from streamfw_rabbit.amqp.channel import Properties, RawDelivery, Receipts
 from streamfw_rabbit.amqp.connection import WriteQueue
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.errors import NotFound
@@ -442,18 +443,22 @@ async def test_an_interrupted_requeue_loses_nothing_and_repeats_little(
 
 
 async def test_a_look_that_is_cancelled_gives_all_back(
-    connection: RabbitConnection, other: Raw, written: list[str]
+    connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def cancel_at_the_first_letters(browser: KeptQueueBrowser, deliveries: list[RawDelivery]) -> None:
+        monkeypatch.undo()
+        browser._on_deliveries(deliveries)
+        if not look.done() and not look.cancelling():
+            look.cancel()
+
     name = new_name()
     dead = f"{name}.dead"
     async with member(connection, name, dead_letter=dead):
         await send(connection, *(letter(dead, name, "shop", b"%d" % n) for n in range(300)))
         await other.left(dead, 300)
         letters = await connection.dead_letters(dead)
-        written.clear()
+        monkeypatch.setattr(KeptQueueBrowser, "_on_deliveries", cancel_at_the_first_letters)
         look = asyncio.create_task(letters.list(300))
-        await eventually(lambda: "consume" in written)
-        look.cancel()
         with pytest.raises(asyncio.CancelledError):
             await look
         await other.left(dead, 300)
