@@ -383,6 +383,7 @@ class HandlerClaimConnection(ClaimConnection):
         self._transaction = None
         connection = self.connection
         if is_ended(connection):
+            end_connection(connection)  # frees its slot in the pool
             return
         connection.remove_termination_listener(self._on_termination)
         if transaction is not None and connection.is_in_transaction():
