@@ -113,6 +113,8 @@ class SessionLoan(Loan):
         last_session = self._last_session
         if last_session is None or private.observes_end(last_session):
             return False
+        if any(map(private.has_unread_rows, self._connection.streams)):
+            return False
         # Middleware may have called the handler several times.
         return self.calls == 1 and self._transaction.is_active and private.may_skip_pool(self._connection)
 
@@ -355,6 +357,9 @@ class SessionLoan(Loan):
         with self._cleanup:
             if hasattr(self, "_connection"):  # missing if `open` has failed
                 self._connection.watch = None
+                # A finalizer would later send CLOSE into the transaction of another message.
+                for stream in getattr(self._connection, "streams", ()):  # a test's own connection has none
+                    self._cleanup.callback(stream.close)
             if commit:
                 self._transaction.commit()
                 self._commit_sessions()

@@ -24,8 +24,7 @@ from streamfw.orm.sqlalchemy import Sessions
 from streamfw_postgres import Transaction
 from streamfw_postgres.store import transaction
 from streamfw_postgres.store.psycopg import PsycopgLink
-from tests.helpers import PATIENCE, eventually, pumps_of
-from tests.postgres.postgres_kit import kit
+from tests.helpers import eventually, pumps_of
 from tests.services.django import alias_of
 
 from .conftest import AT_ONCE
@@ -298,14 +297,35 @@ async def test_a_finalizer_in_the_event_loop_may_take_the_lock_of_psycopg(shop):
         assert (await script, is_locked) == ("SELECT 1", False)
 
 
-async def test_a_connection_that_asyncpg_has_aborted_frees_its_slot(shop):
+@pytest.mark.parametrize("form", ["lease", "rowlock", "advisory"])
+async def test_a_connection_that_asyncpg_has_aborted_frees_its_slot(shop, form):
     """asyncpg skips its cleanup if the server's last error and the end of the socket arrive together."""
-    async with kit(shop.database, pool_size=1) as on:
-        pool = on.connection.pool
-        for _ in range(2):
-            connection = await asyncio.wait_for(pool.acquire(), PATIENCE)
-            connection._con._protocol.abort()
-            await pool.release(connection)
+    aborted = set()
+
+    @subscriber("orders", transactional=True, backoff=AT_ONCE)
+    async def sell(n: int, db: Transaction):
+        if n not in aborted:
+            aborted.add(n)
+            db._con._protocol.abort()
+        await db.execute("insert into sale (n) values ($1)", n)
+
+    await shop.load(range(4))
+    await shop.drain(shop.app(sell, options={"form": form, "pool_size": 2}))
+    assert sorted(await shop.sales()) == list(range(4))
+
+
+async def test_a_stream_of_sqlalchemy_that_is_closed_late_harms_no_other_message(shop):
+    streams = []
+
+    def leave_a_stream_open(session):
+        while streams:
+            streams.pop().close()  # as the garbage collector does for a half-read `yield_per()`
+        if service.calls[-1] % 3 == 0:
+            streams.append(session.execute(text("select generate_series(1, 9)").execution_options(yield_per=2)))
+
+    service = Service(shop, "psycopg", plan=lambda n: [leave_a_stream_open])
+    await service.work_off()
+    assert await shop.sales() == list(range(COUNT))
 
 
 async def test_a_hook_of_django_runs_before_the_next_transaction(shop):
