@@ -300,6 +300,7 @@ async def test_plans_over_a_million_rows(filled: asyncpg.Connection[Any]) -> Non
     sql["poll"] = with_schema(_POLL_SQL, "streamfw")
     sql["transaction_ack"] = handler_ack_sql("streamfw", None, fenced=False, single=True, guarded=False)
     sql["transaction_ack_ordered"] = handler_ack_sql("streamfw", None, fenced=True, single=False, guarded=False)
+    await filled.execute("set streamfw.lock_timeout = 0")  # as a chained transaction has saved it
     mark = with_schema(InboxStatements.AFTER_ACK, "streamfw")
     sql["transaction_ack_marking"] = handler_ack_sql(
         "streamfw", None, fenced=False, single=True, guarded=True, then_sql=mark

@@ -191,8 +191,8 @@ async def test_the_journal_remembers_a_cut_claim_until_all_its_rows_are_counted(
 )
 async def test_a_broken_transaction_of_a_handler_frees_its_row(answers, error, has_begun, monkeypatch):
     run_script = AsyncMock(side_effect=answers)
-    for module in ("store", "rowlock"):
-        monkeypatch.setattr(f"streamfw_postgres.{module}.transaction.run_script", run_script)
+    for module in ("store.unit", "rowlock.transaction"):
+        monkeypatch.setattr(f"streamfw_postgres.{module}.run_script", run_script)
     source = Mock(transaction_publisher=AsyncMock, leases_before_handling=False)
     holder = MagicMock(drop=AsyncMock(), connection=Mock(_con=None, is_closed=lambda: False))
     claim = Mock(lost=False)
