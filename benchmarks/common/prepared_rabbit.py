@@ -20,6 +20,7 @@ from streamfw_rabbit.amqp import frame_parser as _wire
 from streamfw_rabbit.amqp import frame_writer as _frames
 from streamfw_rabbit.amqp import properties as _content
 from streamfw_rabbit.amqp.channel import Properties
+from streamfw_rabbit.amqp.close_handshakes import CloseHandshakes
 from streamfw_rabbit.amqp.fast_channel import FastConnection, FastSocketFactory
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor
 from streamfw_rabbit.connection import RabbitConnection
@@ -130,6 +131,7 @@ def _connected(socket: _Socket) -> _Connected:
         server_properties={"version": "3.10.8"},
         closing=loop.create_future(),
         channels={},
+        close_handshakes=CloseHandshakes(),
     )
     socket.connection = connection = _Connected(cast("Any", library), factory, number=1, where="nowhere", heartbeat=0)
     return connection
