@@ -27,6 +27,7 @@ from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, sessionmaker
 from sqlalchemy.pool import PoolProxiedConnection
 
+from streamfw.brokerkit.connection_locks import refuse_connection_lock
 from streamfw.brokerkit.private import sqlalchemy as private
 from streamfw.brokerkit.private.pools import discard_idle
 from streamfw.brokerkit.private.sqlalchemy import LentConnection
@@ -107,6 +108,7 @@ class SessionLoan(Loan):
             if private.keeps_statements(self._adapter):
                 self._prepared = connection.info.setdefault("streamfw.prepared", set())
         self._may_prepare = not private.has_pool_listeners(sync_engine)
+        connection.check_sql = refuse_connection_lock
         connection.watch = self.watch  # from now on, only the store can end the transaction
 
     def _may_continue(self) -> bool:
