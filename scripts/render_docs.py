@@ -21,6 +21,7 @@ import msgspec
 import typer
 
 from streamfw import App, Limit, Message, Shared, every, subscriber
+from streamfw.administration.differences import USUAL_BEHAVIOUR, differences
 from streamfw.broker import Broker, Exemption, Order, Subscription
 from streamfw.cli.commands import make_program
 from streamfw.cli.feature_uses import REFUSED, feature_providers
@@ -33,7 +34,6 @@ from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.tracked import TrackedStore
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.memory.broker import MemoryBroker
-from streamfw.observe.differences import USUAL_BEHAVIOUR, differences
 from streamfw.observe.promises import PROMISES, exceptions_of, exemptions_for, title_of
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.settings import Settings as KafkaSettings

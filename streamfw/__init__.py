@@ -26,6 +26,7 @@ import importlib as _importlib
 import typing as _typing
 
 if _typing.TYPE_CHECKING:
+    from streamfw.brokerkit.shared.options import Shared
     from streamfw.unit_of_work import outside_transaction
 
     from .app import App
@@ -36,7 +37,6 @@ if _typing.TYPE_CHECKING:
     from .engine.publishing.publisher import Publisher
     from .engine.publishing.sync_publisher import SyncPublisher
     from .errors import PartialFailure, PublishError, StreamError
-    from .features.shared.options import Shared
     from .message import TOMBSTONE, Headers, Message, MessageBatch, Outgoing
     from .orm.current import current_connection, current_transaction
     from .outcome import Ack, Backoff, DeadLetter, Drop, Outcome, Reject, Retry
@@ -118,7 +118,7 @@ _NAMES_BY_MODULE = {
     "vocabulary.declaration": "Batch SharedCommit subscriber",
     "contracts.broadcasts": "Broadcast",
     "contracts.limits": "Limit",
-    "features.shared.options": "Shared",
+    "brokerkit.shared.options": "Shared",
     "brokerkit.own_tables.options": "QueueTable",
     "vocabulary.schedule_decorators": "cron every",
 }

@@ -15,7 +15,7 @@ import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscription
 from streamfw.brokerkit.secrets import Password
-from streamfw.features.shared.options import Shared
+from streamfw.brokerkit.shared.options import Shared
 
 from .connection import KafkaConnection, subscription_mistakes
 from .exemptions import differences, exemptions

@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Sequence
 import msgspec
 
 from streamfw.broker import REPLY_PREFIX, Connection, DeadLetters, Health, Position, QueueStatus, Source, Subscription
+from streamfw.brokerkit.shared.options import Shared
 from streamfw.contracts.administration import (
     Administration,
     Detail,
@@ -31,7 +32,6 @@ from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.preflight import Preflight
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError
-from streamfw.features.shared.options import Shared
 from streamfw.message import Message, Outgoing
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.dead_letters import KafkaDeadLetters

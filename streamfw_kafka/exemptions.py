@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from streamfw.broker import Exemption, Subscription
-from streamfw.features.shared.options import Shared
+from streamfw.brokerkit.shared.options import Shared
 
 from .topic import Topic, topic_of
 

@@ -19,10 +19,10 @@ from aiokafka import TopicPartition
 from aiokafka.errors import UnknownMemberIdError
 
 from streamfw.broker import Subscription
+from streamfw.brokerkit.shared.discarding import Publish
 from streamfw.contracts.administration import PORTION, Portion, Removal
 from streamfw.contracts.logs import is_for
 from streamfw.errors import BrokerError, Unsupported
-from streamfw.features.shared.discarding import Publish
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.group_status import SELECTIVE_WORD
 from streamfw_kafka.admin.groups import visible_retry_topic

@@ -5,7 +5,7 @@ are the library, a version that is known to work, what is lost without the names
 ``module:Class`` to the required names, separated by spaces.
 """
 
-from streamfw.brokerkit.private import PrivateParts
+from streamfw.private import PrivateParts
 
 _WORKING_VERSION = "0.15.0"
 

@@ -14,9 +14,9 @@ from functools import cached_property
 from importlib.util import find_spec
 from typing import Any, Final, Literal, TypeAlias, get_args
 
-from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.secrets import Password, Secret
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
+from streamfw.errors.option_errors import refuse
 from streamfw.util.addresses import address_of_url
 
 Sasl: TypeAlias = Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"]

@@ -22,10 +22,10 @@ from streamfw.brokerkit.sql.database import ResultRow, Work
 from streamfw.brokerkit.sql.jobs import SqlRecords
 from streamfw.brokerkit.sql.own_inserts import OwnInserts
 from streamfw.brokerkit.sql.unique_changes import MessageChanges
-from streamfw.brokerkit.store.callers import may_use_unverified, needs_transaction, no_transaction_error
 from streamfw.contracts.store.jobs import Records
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.message import Outgoing
+from streamfw.unit_of_work.callers import may_use_unverified, needs_transaction, no_transaction_error
 from streamfw.util.sync_bridge import await_with_loop
 
 from .database import MySqlDatabase

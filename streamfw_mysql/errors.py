@@ -20,8 +20,8 @@ from asyncmy.errors import MySQLError
 
 from streamfw.brokerkit.leases.table import FailureType
 from streamfw.brokerkit.secrets import certificate_alert
-from streamfw.brokerkit.store.conflicts import MYSQL_CONFLICTS, mysql_error_number
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, TooLarge, UnknownRefusal
+from streamfw.unit_of_work.conflicts import MYSQL_CONFLICTS, mysql_error_number
 from streamfw.util.printable import one_line
 
 DRIVER_ERRORS: Final = (MySQLError, OSError)

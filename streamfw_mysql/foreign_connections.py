@@ -15,10 +15,10 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from streamfw.brokerkit.keepalive import has_hung_up
-from streamfw.brokerkit.store.callers import Drivers, maybe_await
 from streamfw.contracts.store.sql import in_thread
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.orm import base as orm
+from streamfw.unit_of_work.callers import Drivers, maybe_await
 
 from .errors import READ_ONLY_ERRORS, Lost, error_number, is_lost, translate_error
 from .link import Result

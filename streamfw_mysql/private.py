@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 import asyncmy
 from asyncmy.version import __VERSION__
 
-from streamfw.brokerkit.private import PrivateParts
+from streamfw.private import PrivateParts
 
 from .asyncmy_compat import connection_type, has_stream_ended
 

@@ -31,8 +31,8 @@ from contextlib import suppress
 from typing import Final
 
 from streamfw.brokerkit.leases.term import RENEW_AFTER
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.errors.trouble import Trouble
 
 from .errors import error_number
 from .link import Link

@@ -12,10 +12,10 @@ from typing import Any, Final, Literal, TypeAlias
 from urllib.parse import quote
 
 from streamfw.brokerkit.leases.rows import MAX_LEASE_SECONDS, MIN_LEASE_SECONDS
-from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.secrets import Password, Secret
 from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context
+from streamfw.errors.option_errors import refuse
 from streamfw.util.addresses import address
 
 Form: TypeAlias = Literal["lease", "rowlock"]  # how rows are claimed

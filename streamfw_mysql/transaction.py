@@ -32,13 +32,13 @@ from typing import Any, Final
 
 import asyncmy
 
-from streamfw.brokerkit.connection_locks import refuse_connection_lock
 from streamfw.brokerkit.sql.database import Work
-from streamfw.brokerkit.store.orm_watch import OrmWatch
-from streamfw.brokerkit.store.time_limits import limit_reached
 from streamfw.contracts.store.sql import Lender, Loan
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.unit_of_work.connection_locks import refuse_connection_lock
+from streamfw.unit_of_work.orm_watch import OrmWatch
+from streamfw.unit_of_work.time_limits import limit_reached
 
 from .connection_proxy import ConnectionProxy
 from .errors import DRIVER_ERRORS, KILLED, READ_ONLY_ERRORS, Lost, error_number, is_read_only_error

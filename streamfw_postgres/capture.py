@@ -22,13 +22,13 @@ import msgspec
 
 from streamfw.app import App
 from streamfw.broker import Broker, Health
-from streamfw.brokerkit.option_errors import WrongOptions
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.change import Operation
 from streamfw.component import Component, RunningApp
 from streamfw.contracts.subscription import Subscription
 from streamfw.errors import Blocked, BrokerError, PublishError, Rejected, TooLarge
+from streamfw.errors.option_errors import WrongOptions
 from streamfw.errors.publishes import is_permanent
+from streamfw.errors.trouble import Trouble
 from streamfw.message import TOMBSTONE, Message, Outgoing, with_json_type
 from streamfw.outcome import Backoff, DeadLetter, Outcome, Retry
 from streamfw.vocabulary.declaration import COMMAND_HANDLERS, Batch

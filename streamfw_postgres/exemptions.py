@@ -12,7 +12,7 @@ from typing import Final
 
 from streamfw.broker import Capabilities, Exemption, Subscription
 from streamfw.brokerkit.own_tables import QueueTable
-from streamfw.features.shared.options import Shared
+from streamfw.brokerkit.shared.options import Shared
 
 from .log.options import Log
 from .wal.change import LogSource

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from streamfw.broker import Connection, Subscription
 from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.shared.options import Shared
 from streamfw.contracts.optional import Contract
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.contracts.store.journals import JournalStore
@@ -18,7 +19,6 @@ from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.relays import RelayStore
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import BrokerRefused
-from streamfw.features.shared.options import Shared
 
 from .access import DatabaseAccess
 from .log.options import Log

@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final
 from weakref import ref
 
-from streamfw.brokerkit.private import PrivateParts
+from streamfw.private import PrivateParts
 
 _TESTED_ASYNCPG_VERSION: Final = "0.32.0"
 

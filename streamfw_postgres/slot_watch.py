@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from streamfw.broker import Health
-from streamfw.brokerkit.option_errors import describe_unknown_broker
 from streamfw.component import Component, ComponentUse, RunningApp
 from streamfw.config.command_urls import with_broker_url
 from streamfw.errors import BrokerError
+from streamfw.errors.option_errors import describe_unknown_broker
 
 from .broker import PostgresBroker
 from .connection import PostgresConnection

@@ -14,7 +14,7 @@ from typing import Final
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables import QueueTable
-from streamfw.features.shared.options import Shared
+from streamfw.brokerkit.shared.options import Shared
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 

@@ -5,7 +5,7 @@ that the user gets a clear error. The arguments of `PrivateParts` are the librar
 what fails without them, and the names per ``module:Class``, separated by spaces.
 """
 
-from streamfw.brokerkit.private import PrivateParts
+from streamfw.private import PrivateParts
 
 AIORMQ = PrivateParts(
     "aiormq",

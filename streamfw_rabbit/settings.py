@@ -15,9 +15,9 @@ from functools import partial
 from typing import Any, Final, Literal, TypeAlias, get_args
 from urllib.parse import unquote
 
-from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.secrets import Secret, current_tls
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
+from streamfw.errors.option_errors import refuse
 from streamfw_rabbit.amqp.connecting import ConnectionOptions
 
 Declare: TypeAlias = Literal["declare", "passive", "off"]

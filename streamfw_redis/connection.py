@@ -241,7 +241,7 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
         return await claimed.claimed(self._client, subscription.name, subscription.group, limit, with_bodies=True)
 
     async def claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
-        """Return messages that the group's consumers have claimed; see `streamfw.observe.unstarted.ListsClaims`."""
+        """Return messages that the group's consumers have claimed; see `administration.unstarted.ListsClaims`."""
         return await claimed.claimed(self._client, subscription.name, subscription.group, limit)
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:

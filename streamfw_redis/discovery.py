@@ -13,9 +13,9 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.errors.trouble import Trouble
 
 from .login import Address, log_in
 from .settings import Settings

@@ -13,9 +13,9 @@ import hiredis
 from streamfw.brokerkit.keepalive import keep_alive
 from streamfw.brokerkit.secret_refresh import start_secret_refresh
 from streamfw.brokerkit.secrets import current_tls
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError
+from streamfw.errors.trouble import Trouble
 
 from .errors import HOST_MISMATCH_CODES, login_failure
 from .settings import Settings

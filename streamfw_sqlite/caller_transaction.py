@@ -23,10 +23,10 @@ from streamfw.brokerkit.sql.database import Session, Work
 from streamfw.brokerkit.sql.jobs import SqlRecords
 from streamfw.brokerkit.sql.queues import StandardTable
 from streamfw.brokerkit.sql.unique_changes import MessageChanges
-from streamfw.brokerkit.store.callers import Drivers, no_transaction_error
 from streamfw.contracts.store.jobs import Records
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
+from streamfw.unit_of_work.callers import Drivers, no_transaction_error
 
 from .connection import migrate
 from .private import AiosqliteThread, is_aiosqlite

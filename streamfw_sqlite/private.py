@@ -11,7 +11,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from streamfw.brokerkit.private import PrivateParts
+from streamfw.private import PrivateParts
 
 # The private names, checked before their first use. The arguments are the library, a version that has the names, and
 # what fails without them.

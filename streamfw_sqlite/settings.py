@@ -8,9 +8,9 @@ from typing import Final, Literal, TypeAlias
 from urllib.parse import unquote
 
 from streamfw.brokerkit.leases.rows import MAX_LEASE_SECONDS, MIN_LEASE_SECONDS
-from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, OptionReader, range_mistakes
+from streamfw.errors.option_errors import refuse
 
 DRIVERS: Final = ("pysqlite", "aiosqlite")  # accepted in the scheme, as in SQLAlchemy: sqlite+aiosqlite://
 Synchronous: TypeAlias = Literal["full", "normal"]

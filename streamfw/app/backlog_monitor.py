@@ -21,11 +21,11 @@ from functools import partial
 from typing import Final
 
 from streamfw.broker import Connection
-from streamfw.brokerkit.loop_call import LoopCall
 from streamfw.contracts.administration import Administration, QueueStatus, Retrying, RetryingMessage
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.engine.assembly.built_app import BuiltSubscriber
+from streamfw.util.loop_call import LoopCall
 from streamfw.util.pace import MeasurementPace
 
 logger = logging.getLogger("streamfw")

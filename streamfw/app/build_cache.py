@@ -16,10 +16,10 @@ from collections.abc import Callable
 from types import MethodType
 from typing import Final
 
-from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import ConfigError
+from streamfw.private.django import under_django_tests
 from streamfw.util.locks import SetupLock
 from streamfw.vocabulary.handler_queue import HandlerQueue
 from streamfw.vocabulary.handler_types import AnyHandler

@@ -15,7 +15,6 @@ from functools import partial
 from typing import cast
 
 from streamfw.broker import Connection
-from streamfw.brokerkit.option_errors import describe_unknown_broker, near
 from streamfw.config.command_urls import naming_broker_in_errors
 from streamfw.config.settings import Settings
 from streamfw.contracts.broadcasts import is_broadcast
@@ -24,12 +23,13 @@ from streamfw.contracts.supervisor import supervisor_of
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.listening.hub import BroadcastHub
 from streamfw.engine.publishing.replies import ReplyInbox
-from streamfw.engine.runtime.late_brokers import LateBrokers
 from streamfw.engine.runtime.pump import Pump
 from streamfw.errors import ConfigError, NotRunning
+from streamfw.errors.option_errors import describe_unknown_broker, near
 from streamfw.errors.publishes import WHILE_RUNNING
 
 from .few_connections import reduce_connections_if_no_handlers
+from .late_brokers import LateBrokers
 from .missing_url import require_url
 from .run_status import RunStatus
 from .sandbox import Harness

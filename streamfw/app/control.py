@@ -16,12 +16,12 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from streamfw.broker import Position
-from streamfw.brokerkit.option_errors import near
 from streamfw.config.command_urls import resume_command
 from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.runtime.pump import GRACE_SECONDS
 from streamfw.errors import BrokerError, NotRunning, Unsupported
+from streamfw.errors.option_errors import near
 
 from .pause_poller import PausePoller
 from .pumps import Pumps

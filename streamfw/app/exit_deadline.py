@@ -20,8 +20,9 @@ import threading
 import time
 from contextlib import suppress
 
-from streamfw.engine.runtime.loop_watchdog import name_and_stack, stack_of
 from streamfw.engine.runtime.offload.dispatch import end_the_process
+
+from .loop_watchdog import name_and_stack, stack_of
 
 logger = logging.getLogger("streamfw")
 

@@ -1,6 +1,6 @@
 """Warns after the start of an app about groups that are *left behind*: they still have messages, but no subscriber.
 
-That happens when a deploy renames an app or a group, or removes a subscriber. `streamfw.observe.left_behind` has the
+That happens when a deploy renames an app or a group, or removes a subscriber. `administration.left_behind` has the
 rules that recognise such a group. This module only schedules the scans. `AppRun` calls `LeftBehindSearch.start` for
 each connected broker.
 """
@@ -13,16 +13,16 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
+from streamfw.administration.depths import Depth, Place, read_left_behind
+from streamfw.administration.findings import finding_of
+from streamfw.administration.left_behind import TAKEN_WITHIN_SECONDS, names_at_risk
 from streamfw.broker import Connection
 from streamfw.config.command_urls import commands_on
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import StreamError
-from streamfw.observe.depths import Depth, Place, read_left_behind
 from streamfw.observe.diagnosis import CONSUMER_GONE_SECONDS, diagnose_group
-from streamfw.observe.findings import finding_of
-from streamfw.observe.left_behind import TAKEN_WITHIN_SECONDS, names_at_risk
 from streamfw.util.printable import one_line
 
 logger = logging.getLogger("streamfw")

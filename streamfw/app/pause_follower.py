@@ -19,13 +19,13 @@ import asyncio
 import logging
 from functools import partial
 
-from streamfw.brokerkit.trouble import Trouble
+from streamfw.administration import pausing
 from streamfw.config.command_urls import resume_command
 from streamfw.contracts.supervisor import DONE, StepResult
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.errors import BrokerError
+from streamfw.errors.trouble import Trouble
 
-from . import pausing
 from .connections import Connections
 from .pause_poller import PausePoller
 from .pumps import Pumps

@@ -17,13 +17,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from streamfw.administration import pausing
 from streamfw.broker import Connection
 from streamfw.contracts.store.pauses import GroupPause, PauseStore
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.errors import BrokerError, BrokerRefused
-
-from . import pausing
 
 logger = logging.getLogger("streamfw")
 _SLOW_POLL_SECONDS: Final = 60.0  # between two readings while the sources themselves would report a pause

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from streamfw.administration.depths import Place
 from streamfw.contracts.limits import limits_of
 from streamfw.engine.assembly.built_app import Built
-from streamfw.observe.depths import Place
 from streamfw.outbox.outbox import queue_of
 from streamfw.util.addresses import same_broker
 

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Final
 
+from streamfw.administration.depths import missing_data, read_depths
 from streamfw.broker import Connection
 from streamfw.config.command_urls import naming_broker_in_errors
 from streamfw.contracts.administration import Administration
@@ -21,7 +22,6 @@ from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber, subscriptions_at
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, NotRunning, StreamError
-from streamfw.observe.depths import missing_data, read_depths
 
 from .left_behind_search import describe_left_behind
 from .places import places_in, set_declarations

@@ -1,7 +1,7 @@
 """Keeps a row with the report of this process in its database, for ``streamfw status`` and the dashboard.
 
 The *report* has the process's health and the activity of its subscribers. `AppRun` starts a `ProcessReporter`, which
-rewrites the row every few seconds and removes it at the end. `streamfw.observe.stored_reports` reads the rows.
+rewrites the row every few seconds and removes it at the end. `streamfw.administration.stored_reports` reads the rows.
 
 The row only informs. So the writing task has a `Supervisor` (an owner of background tasks) of its own, whose errors
 reach neither health nor a subscriber.
@@ -18,6 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from streamfw.administration.stored_reports import ReportRow
 from streamfw.broker import Connection, Health
 from streamfw.contracts.store.processes import ProcessStore
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
@@ -28,7 +29,6 @@ from streamfw.observe.health import health_of
 from streamfw.observe.http.activity import Activity, SubscriberActivity, activity_of
 from streamfw.observe.http.reports import Report
 from streamfw.observe.snapshot import AppSnapshot, SubscriberSnapshot
-from streamfw.observe.stored_reports import ReportRow
 from streamfw.util.addresses import same_broker
 
 from .stored_requests import StoredRequests

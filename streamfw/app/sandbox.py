@@ -27,11 +27,11 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from streamfw.broker import Broker, Connection
-from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.errors import needs_test_app
+from streamfw.private.django import under_django_tests
 
 
 class Harness(msgspec.Struct, frozen=True, kw_only=True):

@@ -27,7 +27,7 @@ from streamfw.broker import Health
 from streamfw.component import Component
 from streamfw.config.command_urls import resume_command, with_broker
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
-from streamfw.engine.runtime.owner_health import owner_health
+from streamfw.engine.health.owner_health import owner_health
 from streamfw.engine.runtime.pump import Pump
 from streamfw.engine.runtime.pump_diagnosis import SLOW_HANDLER_SECONDS
 from streamfw.engine.runtime.pump_plan import PumpCounters

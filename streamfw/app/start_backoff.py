@@ -7,8 +7,8 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 
-from streamfw.brokerkit.backoff import backoff
 from streamfw.errors import BrokerError, BrokerUnavailable
+from streamfw.util.backoff import backoff
 
 logger = logging.getLogger("streamfw")
 

@@ -41,7 +41,6 @@ from streamfw.broker import Delivery
 from streamfw.contracts.supervisor import DONE, StepResult
 from streamfw.contracts.worker_state import WorkerState
 from streamfw.engine.assembly.built_app import Built
-from streamfw.engine.runtime.loop_watchdog import name_and_stack, stack_of
 from streamfw.engine.runtime.offload import dispatch
 from streamfw.engine.runtime.offload.task_calls import TASK_CALLS
 from streamfw.engine.runtime.offload.thread_call import ThreadCall
@@ -49,6 +48,7 @@ from streamfw.jobs.recorder import Cancelled
 from streamfw.outcome import Outcome, Release, Retry
 
 from .gil_observer import run_observer
+from .loop_watchdog import name_and_stack, stack_of
 from .restart import ProcessRestart
 
 logger = logging.getLogger("streamfw")

@@ -17,13 +17,13 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from streamfw.administration.depths import reader_of
 from streamfw.broker import Connection
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.administration import Administration, QueueStatus
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.errors import BrokerError
-from streamfw.observe.depths import reader_of
+from streamfw.errors.trouble import Trouble
 
 from .run_log import count_run, describe_outcomes
 

@@ -14,10 +14,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from streamfw.broker import Broker
+from streamfw.brokerkit.shared.options import Shared
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.engine.assembly.checks.bindings import bindings_of
-from streamfw.features.shared.options import Shared
 
 from .schemas import Json
 

@@ -35,24 +35,24 @@ from streamfw.errors import (
     Unroutable,
     Unsupported,
 )
+from streamfw.errors.option_errors import refuse
+from streamfw.errors.trouble import Trouble
 from streamfw.message import NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing, dead_letter_headers, original_headers
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Outcome, Release, Retry
+from streamfw.private import PrivateParts
 from streamfw.util.addresses import address
+from streamfw.util.backoff import backoff
 from streamfw.util.cancellation import ended, to_its_end
 from streamfw.util.conversions import unwrap_enum_fields
+from streamfw.util.signal import Signal
 from streamfw.vocabulary.parameters import DeliveryField, UnitConnection
 
 from .admission import Admission
-from .backoff import backoff
 from .leases.heartbeat import keep_leaving, keep_renewing
 from .leases.term import RENEW_AFTER, VALID_FOR, grace_of, longest_silence, term_of
-from .option_errors import refuse
 from .patterns import is_unasked_copy
-from .private import PrivateParts
 from .secrets import Password, Secret, SecretUnavailable, certificate_alert, current_tls
-from .signal import Signal
 from .spelling import clean_url
-from .trouble import Trouble
 from .urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
 from .watermark import Watermark
 

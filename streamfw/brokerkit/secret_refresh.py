@@ -15,9 +15,9 @@ from typing import Final
 import msgspec
 
 from streamfw.contracts.supervisor import Supervisor
+from streamfw.errors.trouble import Trouble
 
 from .secrets import Secret
-from .trouble import Trouble
 
 _MIN_REFRESH_SECONDS: Final = 1.0  # the shortest time between two reads, when a token is about to expire
 

@@ -9,10 +9,9 @@ from __future__ import annotations
 import re
 from typing import Final, get_args
 
+from streamfw.errors.option_errors import choices_of
 from streamfw.util.conversions import url_text
 from streamfw.util.remedies import url_remedy
-
-from .option_errors import choices_of
 
 MAX_URL_LENGTH: Final = 128 * 1024
 _BLANK_CHARACTERS: Final = " \t\r\n\xa0\u200b\ufeff"  # with no-break space, zero-width space and byte order mark

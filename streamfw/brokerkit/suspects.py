@@ -60,10 +60,9 @@ from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError
 from streamfw.message.delivery import Delivery
 from streamfw.outcome import DeadLetter
+from streamfw.util.backoff import backoff
 from streamfw.util.cancellation import ended
 from streamfw.util.printable import one_line
-
-from .backoff import backoff
 
 __all__ = [
     "ALONE",

@@ -18,12 +18,12 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from streamfw.administration.differences import differences
 from streamfw.broker import Broker
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.assembly.transaction_plan import plan_transaction
 from streamfw.errors import BuildError
-from streamfw.observe.differences import differences
 from streamfw.observe.guarantees import OVERALL, UNKNOWN
 from streamfw.observe.promises import title_of
 from streamfw.util.addresses import same_broker

@@ -22,12 +22,12 @@ from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
+from streamfw.administration.depths import Place, missing_data, require_data
 from streamfw.app import App
 from streamfw.app.places import places_in, set_store
 from streamfw.app.sandbox import current_sandbox
 from streamfw.app.table_search import find_tables_in_store
 from streamfw.broker import Broker, Connection, Subscription
-from streamfw.brokerkit.option_errors import near
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.command_urls import broker_named_by, naming_broker_in_errors
 from streamfw.config.reading import check_url, read
@@ -35,7 +35,7 @@ from streamfw.contracts.administration import Administration
 from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.assembly.resources.brokers import make_brokers
 from streamfw.errors import Unsupported
-from streamfw.observe.depths import Place, missing_data, require_data
+from streamfw.errors.option_errors import near
 from streamfw.outbox.outbox import queue_of
 
 from .app_loading import DJANGO_TASKS_APP, django_tasks_app, ignoring_refusals, load_app_to_inspect

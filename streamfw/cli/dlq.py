@@ -27,6 +27,8 @@ from typing import Annotated
 import msgspec
 import typer
 
+from streamfw.administration.depths import Depth, missing_data
+from streamfw.administration.error_groups import group_by_error
 from streamfw.app.suggested_commands import complete_commands, suggest_command
 from streamfw.broker import Broker, Connection, DeadLetters, Subscription
 from streamfw.config.command_urls import with_broker
@@ -37,8 +39,6 @@ from streamfw.jobs.keys import FINAL_SUFFIX, key_of
 from streamfw.jobs.lookup import job_store_name
 from streamfw.jobs.requeues import with_job_reopening
 from streamfw.message import ERROR_PLACE, ORIGIN_ATTEMPT, Message
-from streamfw.observe.depths import Depth, missing_data
-from streamfw.observe.error_groups import group_by_error
 from streamfw.observe.messages import (
     OF_LETTERS,
     error_of,

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from streamfw.observe.depths import require_data
+from streamfw.administration.depths import require_data
 
 from .app_loading import app_name_or_default, load_app
 from .brokers import not_memory

@@ -19,21 +19,20 @@ import typer
 from msgspec.structs import replace
 
 from streamfw import discarding
-from streamfw.app import pausing
+from streamfw.administration import pausing, removing
+from streamfw.administration.depths import missing_data
+from streamfw.administration.removal_context import is_outbox
+from streamfw.administration.removing import OUTBOX_LOSS
 from streamfw.app.suggested_commands import complete_commands, suggest_command
 from streamfw.broker import Connection, QueueStatus, Subscription
 from streamfw.brokerkit.own_tables.names import STANDARD_TABLE_SUFFIX
+from streamfw.brokerkit.shared.options import Shared
 from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.store.pauses import GroupPause
-from streamfw.discarding import removing
-from streamfw.discarding.removal_context import is_outbox
-from streamfw.discarding.removing import OUTBOX_LOSS
 from streamfw.engine.assembly.tables.table_routes import routes_of
 from streamfw.errors import BrokerError, Unsupported
-from streamfw.features.shared.options import Shared
 from streamfw.jobs.lookup import job_store_name
-from streamfw.observe.depths import missing_data
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, counted
 

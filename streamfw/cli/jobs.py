@@ -18,10 +18,10 @@ from typing import Annotated
 import msgspec
 import typer
 
+from streamfw.administration.cancelled_jobs import find_job_queue, remove_cancelled
 from streamfw.app.suggested_commands import suggest_command
 from streamfw.broker import Broker, Connection
 from streamfw.contracts.administration import Administration
-from streamfw.discarding.cancelled_jobs import find_job_queue, remove_cancelled
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import StreamError
 from streamfw.jobs import Job, JobStore, Ledger

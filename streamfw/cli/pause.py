@@ -18,16 +18,16 @@ from typing import Annotated, NamedTuple, TypeAlias
 
 import typer
 
-from streamfw.app import pausing
+from streamfw.administration import pausing
 from streamfw.app.suggested_commands import suggest_command
 from streamfw.app.templates import subscriptions_for
 from streamfw.broker import Broker, Connection, Subscription
-from streamfw.brokerkit.option_errors import near
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.store.pauses import GroupPause
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import Unsupported
+from streamfw.errors.option_errors import near
 from streamfw.util.addresses import same_broker
 
 from .app_loading import django_tasks_app

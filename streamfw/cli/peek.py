@@ -16,14 +16,14 @@ from typing import Annotated
 
 import typer
 
+from streamfw.administration.delayed_messages import peek_stored
+from streamfw.administration.depths import missing_data
+from streamfw.administration.removal_context import RemovalContext
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Administration, RetryingMessage
-from streamfw.discarding.delayed_messages import peek_stored
-from streamfw.discarding.removal_context import RemovalContext
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.message import Message
-from streamfw.observe.depths import missing_data
 from streamfw.observe.message_search import MessageFilter, read_oldest, search_claimed, search_waiting, without_ids_of
 from streamfw.observe.messages import time_of
 from streamfw.util.printable import one_line

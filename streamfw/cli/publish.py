@@ -25,6 +25,7 @@ import msgspec
 import typer
 from rich.progress import Progress
 
+from streamfw.administration.depths import missing_data
 from streamfw.app.templates import subscriptions_for
 from streamfw.broker import Broker
 from streamfw.config.command_urls import naming_broker_in_errors
@@ -39,7 +40,6 @@ from streamfw.jobs import Jobs
 from streamfw.jobs.keys import key_of
 from streamfw.jobs.used_ids import refuse_used_id
 from streamfw.message import CONTENT_TYPE, EXPIRES, Headers, Outgoing, new_message_id, with_due, with_json_type
-from streamfw.observe.depths import missing_data
 from streamfw.outbox.waiting_messages import WaitingMessages
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import counted

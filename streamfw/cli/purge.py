@@ -17,12 +17,12 @@ from typing import Annotated, TypeAlias
 import typer
 
 from streamfw import discarding
+from streamfw.administration import removing
+from streamfw.administration.removing import outbox_refusal
 from streamfw.app.suggested_commands import complete_commands, suggest_command
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.config.command_urls import with_broker
 from streamfw.contracts.administration import Administration
-from streamfw.discarding import removing
-from streamfw.discarding.removing import outbox_refusal
 from streamfw.errors import Unsupported
 from streamfw.util.quantities import counted
 

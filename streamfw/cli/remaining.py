@@ -18,6 +18,8 @@ from functools import partial
 
 import msgspec
 
+from streamfw.administration.depths import Place, keeps_topics, read_left_behind, reader_of, require_data
+from streamfw.administration.left_behind import queues_at_former_names
 from streamfw.app.places import set_declarations
 from streamfw.app.templates import subscription_finder_at
 from streamfw.broker import Connection, Subscription
@@ -25,8 +27,6 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.administration import Administration, QueueStatus
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.errors import CommandError, Unsupported
-from streamfw.observe.depths import Place, keeps_topics, read_left_behind, reader_of, require_data
-from streamfw.observe.left_behind import queues_at_former_names
 from streamfw.outbox.outbox import queue_of
 from streamfw.outbox.routing import queue_of_target
 from streamfw.util.addresses import same_broker

@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from streamfw.observe.depths import Depth
+from streamfw.administration.depths import Depth
+from streamfw.administration.findings import WORDS, has_finding
+from streamfw.administration.stored_reports import ProcessReports
 from streamfw.observe.diagnosis import Diagnosis
-from streamfw.observe.findings import WORDS, has_finding
 from streamfw.observe.http.activity import SubscriberActivity
 from streamfw.observe.http.reports import Report
 from streamfw.observe.outbox_queues import RELAY_GROUP, outbox_wait
-from streamfw.observe.stored_reports import ProcessReports
 from streamfw.util.quantities import age, counted, format_size, number
 
 from .output import console, say, table

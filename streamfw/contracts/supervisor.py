@@ -45,7 +45,7 @@ StepResult: TypeAlias = float | _Done | None
 
 
 class _TroubleReporter(Protocol):
-    """Reports an outage and its end, as `streamfw.brokerkit.trouble.Trouble` does."""
+    """Reports an outage and its end, as `streamfw.errors.trouble.Trouble` does."""
 
     def failed(self, error: object) -> None: ...
 

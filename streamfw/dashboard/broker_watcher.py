@@ -21,14 +21,14 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from streamfw.administration.depths import Depth, Place, read_depths, require_data
+from streamfw.administration.stored_reports import StoredReport, read_stored_reports
+from streamfw.administration.unstarted import BlockedByKey, read_blocked_by_key, with_unstarted
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Administration, Detail, Details, Retrying, RetryingMessage
 from streamfw.errors import BrokerError, BrokerUnavailable, Unsupported
-from streamfw.observe.depths import Depth, Place, read_depths, require_data
 from streamfw.observe.http.activity import SubscriberActivity
 from streamfw.observe.promises import unknown_guarantees
-from streamfw.observe.stored_reports import StoredReport, read_stored_reports
-from streamfw.observe.unstarted import BlockedByKey, read_blocked_by_key, with_unstarted
 
 from .history import History
 from .process_watcher import ProcessWatcher

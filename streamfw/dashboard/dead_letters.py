@@ -18,12 +18,12 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from streamfw.administration.error_groups import group_by_error, link_digest
 from streamfw.contracts.administration import DeadLetters
 from streamfw.errors import CommandError, NotPutBack
 from streamfw.jobs.dead_letters import find_dead_letters
 from streamfw.jobs.keys import key_of
 from streamfw.message import Message
-from streamfw.observe.error_groups import group_by_error, link_digest
 from streamfw.observe.messages import error_of, is_dead_letter, origin_of, read_dead_letters, search_messages
 from streamfw.util.quantities import counted
 

@@ -14,10 +14,10 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
+from streamfw.administration.findings import as_sentence
+from streamfw.administration.removing import refusal
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import Discarding
-from streamfw.discarding.removing import refusal
-from streamfw.observe.findings import as_sentence
 from streamfw.observe.message_search import MessageFilter
 from streamfw.observe.outbox_queues import outbox_wait
 

@@ -11,11 +11,11 @@ from typing import Final
 
 from starlette.exceptions import HTTPException
 
+from streamfw.administration.cancelled_jobs import find_job_queue
+from streamfw.administration.delayed_messages import peek_stored
+from streamfw.administration.removal_context import RemovalContext
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Administration
-from streamfw.discarding.cancelled_jobs import find_job_queue
-from streamfw.discarding.delayed_messages import peek_stored
-from streamfw.discarding.removal_context import RemovalContext
 from streamfw.jobs import Ledger
 from streamfw.jobs.actions import is_dead_letter_of, read_jobs
 from streamfw.jobs.lookup import JobView

@@ -17,8 +17,8 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
+from streamfw.administration.cancelled_jobs import remove_cancelled
 from streamfw.broker import Connection
-from streamfw.discarding.cancelled_jobs import remove_cancelled
 from streamfw.jobs import JobStore, Ledger
 from streamfw.jobs.filters import STATES
 from streamfw.jobs.listing import list_jobs

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 
+from streamfw.administration.delayed_messages import end_windows
+from streamfw.administration.findings import as_sentence
+from streamfw.administration.removal_context import RemovalContext
 from streamfw.broker import Subscription
 from streamfw.discarding import Removed, discard
-from streamfw.discarding.delayed_messages import end_windows
-from streamfw.discarding.removal_context import RemovalContext
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.observe.fetched import FetchedAction, FetchedReply
-from streamfw.observe.findings import as_sentence
 from streamfw.observe.message_search import MessageFilter
 
 from .broker_watcher import BrokerWatcher, WatchedQueue

@@ -22,12 +22,12 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
+from streamfw.administration.error_groups import group_by_error
 from streamfw.contracts.administration import Administration, DeadLetters, MessageHistory
 from streamfw.jobs import Ledger
 from streamfw.jobs.actions import is_dead_letter_of, read_jobs
 from streamfw.jobs.requeues import with_job_reopening
 from streamfw.message import Message
-from streamfw.observe.error_groups import group_by_error
 from streamfw.observe.messages import group_of
 from streamfw.outbox.outbox import queue_of
 

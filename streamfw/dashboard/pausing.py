@@ -18,7 +18,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streamfw.app import pausing
+from streamfw.administration import pausing
 from streamfw.contracts.store.processes import ProcessStore
 from streamfw.errors import BrokerRefused, CommandError
 

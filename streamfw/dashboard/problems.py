@@ -2,7 +2,7 @@
 
 A reading is one poll of a broker's queues or of the app's processes. A problem is grave if work has stopped. This
 module is a view: states come from `streamfw.observe.diagnosis` and from health, and their wording from
-`streamfw.observe.findings`. It adds only what takes a series of readings, such as a trend, and that is never grave.
+`administration.findings`. It adds only what takes a series of readings, such as a trend, and that is never grave.
 
 `problems_of` is called for each page. It collects problems in this order: outages of brokers, the brokers' own reports,
 the app's processes, queues, and subscribers. One cause should give one problem, so the later steps leave out what an
@@ -19,9 +19,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from streamfw.administration.depths import keeps_topics
+from streamfw.administration.findings import WORDS, Finding, as_sentence, finding_of, no_group_finding, why_behind
+from streamfw.administration.stored_reports import silent_process_findings
 from streamfw.app.suggested_commands import complete_commands
 from streamfw.config.command_urls import commands_on, with_broker
-from streamfw.observe.depths import keeps_topics
 from streamfw.observe.diagnosis import (
     SILENT_READER_REASON,
     Diagnosis,
@@ -30,9 +32,7 @@ from streamfw.observe.diagnosis import (
     diagnose_outbox_outage,
     most_severe,
 )
-from streamfw.observe.findings import WORDS, Finding, as_sentence, finding_of, no_group_finding, why_behind
 from streamfw.observe.http.reports import Report
-from streamfw.observe.stored_reports import silent_process_findings
 from streamfw.outbox.outbox import queue_of
 from streamfw.util.addresses import same_broker
 from streamfw.util.quantities import age, counted

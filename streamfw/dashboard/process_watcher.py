@@ -21,13 +21,13 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
+from streamfw.administration.stored_reports import StoredReport, merge_reports
 from streamfw.app import App
 from streamfw.errors import CommandError, ConfigError, redact
 from streamfw.observe.fetched import FetchedReply, FetchedRequest
 from streamfw.observe.health import health_of
 from streamfw.observe.http.activity import activity_of
 from streamfw.observe.http.reports import Report
-from streamfw.observe.stored_reports import StoredReport, merge_reports
 from streamfw.util.daemon_thread import in_daemon_thread
 
 from .rates import Rates

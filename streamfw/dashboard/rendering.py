@@ -13,11 +13,11 @@ from urllib.parse import urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from streamfw.administration.findings import WORDS
 from streamfw.jobs.keys import key_of
 from streamfw.jobs.lookup import duration_of, progress_or_error
 from streamfw.message import ERROR_PLACE, ORIGIN, ORIGIN_ATTEMPT, TRACEBACK
 from streamfw.observe import messages
-from streamfw.observe.findings import WORDS
 from streamfw.observe.metrics import BOUNDS
 from streamfw.util.printable import printable
 from streamfw.util.program import program_name, with_program_name

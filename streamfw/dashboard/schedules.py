@@ -17,11 +17,11 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streamfw.contracts.store.schedules import ScheduleStore
-from streamfw.features.scheduling.last_run import last_run, store_time
-from streamfw.features.scheduling.scheduler import ScheduleEntry, fire_now
 from streamfw.jobs.firings import keeper_of_firings, record_firing
 from streamfw.jobs.listing import list_jobs
 from streamfw.jobs.lookup import JobView, look_up_job_or_task
+from streamfw.jobs.schedules.last_run import last_run, store_time
+from streamfw.jobs.schedules.scheduler import ScheduleEntry, fire_now
 
 from .broker_watcher import BrokerWatcher
 from .request_connection import request_connection

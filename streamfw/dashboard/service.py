@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from streamfw.administration.depths import Place, mark_repeated
 from streamfw.app import App
 from streamfw.app.places import set_declarations
 from streamfw.app.templates import subscription_finder_at
@@ -24,7 +25,6 @@ from streamfw.engine.assembly.resources.jobs import is_finished_type
 from streamfw.jobs import Jobs, JobStore
 from streamfw.jobs.lookup import job_store_name
 from streamfw.jobs.recorder import job_name
-from streamfw.observe.depths import Place, mark_repeated
 from streamfw.outbox.outbox import queue_of
 from streamfw.vocabulary.schedule import Schedule
 

@@ -15,17 +15,17 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import Literal, NamedTuple
 
+from streamfw.administration.delayed_messages import peek_stored
+from streamfw.administration.findings import as_sentence
+from streamfw.administration.removal_context import RemovalContext
 from streamfw.app.process_report import report_database_of
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import RetryingMessage
 from streamfw.contracts.store.processes import ProcessStore
-from streamfw.discarding.delayed_messages import peek_stored
-from streamfw.discarding.removal_context import RemovalContext
 from streamfw.errors import BrokerError, Unsupported
 from streamfw.message import Message
 from streamfw.observe.due_times import earliest_due
 from streamfw.observe.fetched import FetchedAction, FetchedReply, FetchedRequest, FetchedState
-from streamfw.observe.findings import as_sentence
 from streamfw.observe.message_search import (
     MessageFilter,
     SearchResult,

@@ -11,7 +11,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
-from streamfw.brokerkit.option_errors import near
+from streamfw.errors.option_errors import near
 
 
 class ColumnType(NamedTuple):

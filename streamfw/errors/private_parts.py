@@ -6,7 +6,7 @@
     TAKING_OVER.require()
 
 An upgrade of a library may remove such a name. The check turns an obscure failure in the middle of a handler into a
-clear message at the start. Each library's names stand in one module: in `brokerkit.private` for the core, and in
+clear message at the start. Each library's names stand in one module: in `private` for the core, and in
 `private` for the codecs and for a back end's drivers. Call `require` or `warn` at the start of whatever uses them.
 """
 

@@ -1,1 +1,1 @@
-"""Features that have no import path of their own. Inbox, outbox and jobs stand at the top of the package."""
+"""Features that have no import path of their own at the top of the package."""

@@ -10,10 +10,10 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.store.marks import Marks
 from streamfw.contracts.worker_state import untimed
 from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.errors.trouble import Trouble
 
 from .locks import IdLocks
 

@@ -13,10 +13,10 @@ import sys
 from contextlib import suppress
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.private.django import CALLERS
-from streamfw.brokerkit.store.caller_unit import CallerUnit
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.errors import Unsupported
+from streamfw.private.django import CALLERS
+from streamfw.unit_of_work.caller_unit import CallerUnit
 
 
 def sqlite_transactions() -> list[object]:

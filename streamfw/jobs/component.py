@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, Unpack, cast, overload
 from uuid import UUID
 from weakref import WeakValueDictionary
 
-from streamfw.brokerkit.option_errors import describe_unknown_broker, near
-from streamfw.brokerkit.store.callers import transaction_optional
-from streamfw.brokerkit.store.store_name import APP_STORE, SET_STORE_HINT, resolve_store_name
 from streamfw.component import Component, ComponentUse
 from streamfw.contracts.store.jobs import OPEN, JobStore
 from streamfw.errors import NotRunning
+from streamfw.errors.option_errors import describe_unknown_broker, near
 from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.unit_of_work import CURRENT_UNIT
+from streamfw.unit_of_work.callers import transaction_optional
+from streamfw.unit_of_work.store_name import APP_STORE, SET_STORE_HINT, resolve_store_name
 from streamfw.util.conversions import enum_value, id_text, name_text
 from streamfw.util.sync_bridge import await_in_loop
 from streamfw.vocabulary.handler_types import AnyHandler, BatchHandlerOf, HandlerOf, KeyOf, Payload, RawHandler

@@ -31,13 +31,13 @@ from typing import Final
 import msgspec
 
 from streamfw.broker import Delivery, Health
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp
 from streamfw.contracts.optional import Contract
 from streamfw.contracts.store.jobs import OPEN, JobState, JobStore
 from streamfw.contracts.supervisor import DONE, StepResult, supervisor_of
 from streamfw.contracts.worker_state import CANCELLED_BY_JOB, WorkerState
 from streamfw.errors import BrokerError, PublishError
+from streamfw.errors.trouble import Trouble
 from streamfw.unit_of_work import add_step
 
 from .clock import StoreClock

@@ -31,7 +31,6 @@ from typing import Final, cast
 
 from streamfw.broker import Connection, UnitOfWork
 from streamfw.brokerkit.combining import Combined
-from streamfw.brokerkit.store.caller_unit import CallerUnit, PendingJob
 from streamfw.contracts.store.few_connections import own_transaction
 from streamfw.contracts.store.jobs import JobStore, Record, Records
 from streamfw.errors import BrokerError, NotRunning, OutcomeUnknown, Rejected, Unavailable
@@ -41,6 +40,7 @@ from streamfw.outbox.outbox import Outbox
 from streamfw.outbox.outbox_unit import OutboxUnit
 from streamfw.outcome import ACK
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps, add_step
+from streamfw.unit_of_work.caller_unit import CallerUnit, PendingJob
 from streamfw.util.addresses import partial_addresses_of
 from streamfw.vocabulary.handler_queue import QueueOfPublish
 

@@ -27,7 +27,6 @@ from uuid import UUID
 import msgspec
 
 from streamfw.broker import UnitOfWork
-from streamfw.brokerkit.store.store_name import SET_STORE_HINT
 from streamfw.codec import JsonCodec
 from streamfw.contracts.store.jobs import OPEN, Records
 from streamfw.errors import NotRunning, Rejected, Unsupported
@@ -35,6 +34,7 @@ from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, Headers, Outgoing, new_
 from streamfw.outbox.outbox_unit import OutboxUnit
 from streamfw.outbox.ownership import Origin
 from streamfw.unit_of_work import CURRENT_UNIT
+from streamfw.unit_of_work.store_name import SET_STORE_HINT
 from streamfw.vocabulary.passed_on_headers import without_steering
 from streamfw.vocabulary.publish_options import PublishOptions
 from streamfw.vocabulary.sizes import check_sizes

@@ -430,7 +430,7 @@ class MemoryConnection(
     async def open_windows(self, name: str) -> Sequence[str]:
         """Return the ids of the unique messages of a queue whose keys are still taken for a time window.
 
-        See `streamfw.discarding.delayed_messages`.
+        See `streamfw.administration.delayed_messages`.
         """
         now = self._store.clock()
         # The key is (topic, unique key).
@@ -439,7 +439,7 @@ class MemoryConnection(
         ]
 
     async def end_windows(self, name: str, message_ids: Sequence[str]) -> None:
-        """End the time windows of these unique messages. See `streamfw.discarding.delayed_messages`."""
+        """End the time windows of these unique messages. See `streamfw.administration.delayed_messages`."""
         self._store.end_windows(name, set(message_ids))
 
     async def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from streamfw.brokerkit.store.callers import Drivers, caller_connections
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import PublishError, Unsupported
 from streamfw.message import Outgoing
 from streamfw.outcome import Outcome
+from streamfw.unit_of_work.callers import Drivers, caller_connections
 
 # Accepts a session with any database driver, because no SQL is sent.
 _ANY_DRIVER = Drivers(None, lambda driver: True, "", "")

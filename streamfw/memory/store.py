@@ -41,10 +41,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from streamfw.brokerkit.local_rates import MemoryRates
 from streamfw.contracts.administration import Removal
 from streamfw.contracts.unique import has_expired, placement
 from streamfw.errors import BrokerRefused
-from streamfw.features.limits.local_rates import MemoryRates
 from streamfw.message import (
     EXPIRES,
     NO_HEADERS,

@@ -12,13 +12,13 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.private.django import CALLERS
-from streamfw.brokerkit.store.callers import connection_of_cursor
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.contracts.store.watch import outlived_handler_error
 from streamfw.errors import BrokerRefused, StreamError
+from streamfw.private.django import CALLERS
 from streamfw.unit_of_work import CURRENT_STEPS, current_unit
+from streamfw.unit_of_work.callers import connection_of_cursor
 from streamfw.util.addresses import same_broker
 
 

@@ -15,9 +15,9 @@ from typing import Final, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.private.driver_addresses import address_of_driver
 from streamfw.contracts.store.simulated import SimulatedDatabase
 from streamfw.contracts.store.sql import SqlStore
+from streamfw.private.driver_addresses import address_of_driver
 from streamfw.util.addresses import address_of_url
 
 DatabaseKeys: TypeAlias = frozenset[Hashable]

@@ -19,13 +19,13 @@ from functools import partial
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from streamfw.brokerkit.private import PrivateParts
-from streamfw.brokerkit.private.asgiref import LOCALS
-from streamfw.brokerkit.private.django import TRANSACTIONS
-from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.component import ComponentUse
 from streamfw.contracts.store.sql import Loan, Origin, in_thread
 from streamfw.orm.base import Orm
+from streamfw.private import PrivateParts
+from streamfw.private.asgiref import LOCALS
+from streamfw.private.django import TRANSACTIONS
+from streamfw.unit_of_work.sync_test_thread import SYNC_TEST_THREAD
 
 from .django_atomic import AtomicLoan
 from .django_escapes import watch_connections

@@ -16,7 +16,7 @@ from typing import TypeAlias
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from streamfw.brokerkit.store.sync_test_thread import SyncTestThread
+from streamfw.unit_of_work.sync_test_thread import SyncTestThread
 
 from .django_atomic import AtomicLoan, hooks_keep_context
 

@@ -27,17 +27,17 @@ from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, sessionmaker
 from sqlalchemy.pool import PoolProxiedConnection
 
-from streamfw.brokerkit.connection_locks import refuse_connection_lock
-from streamfw.brokerkit.private import sqlalchemy as private
-from streamfw.brokerkit.private.pools import discard_idle
-from streamfw.brokerkit.private.sqlalchemy import LentConnection
-from streamfw.brokerkit.store.callers import binds_of_session
-from streamfw.brokerkit.store.sync_test_thread import in_handler_thread
 from streamfw.contracts.store.sql import Loan, Undo
 from streamfw.contracts.store.watch import StatementWatch, ended_in_handler_error
 from streamfw.outcome.call_result import reason_to_undo, reraise_unless_success
 from streamfw.outcome.reading import MAY_SUCCEED
+from streamfw.private import sqlalchemy as private
+from streamfw.private.pools import discard_idle
+from streamfw.private.sqlalchemy import LentConnection
 from streamfw.unit_of_work import context_after_commit
+from streamfw.unit_of_work.callers import binds_of_session
+from streamfw.unit_of_work.connection_locks import refuse_connection_lock
+from streamfw.unit_of_work.sync_test_thread import in_handler_thread
 from streamfw.util.contexts import await_in_context
 
 from .base import SESSION, is_connection_closed

@@ -18,10 +18,10 @@ from typing import Any, TypeAlias
 from sqlalchemy import Connection, event, util
 from sqlalchemy.orm import Session, SessionTransaction
 
-from streamfw.brokerkit.private.sqlalchemy import LentConnection
-from streamfw.brokerkit.store.sync_test_thread import in_handler_thread
 from streamfw.contracts.store.sql import Undo
 from streamfw.contracts.store.watch import StatementWatch
+from streamfw.private.sqlalchemy import LentConnection
+from streamfw.unit_of_work.sync_test_thread import in_handler_thread
 
 # Runs a blocking call of SQLAlchemy: directly, in a thread, or in a greenlet.
 RunBlocking: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]

@@ -1,7 +1,7 @@
 """Reports when an engine of SQLAlchemy waits for its server, so that the store can detect an unresponsive one.
 
 The waits are connecting, round trips such as a ping, and the program's listeners of a checkout.
-`streamfw.brokerkit.store.orm_watch` receives the reports.
+`streamfw.unit_of_work.orm_watch` receives the reports.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from functools import partial
 from sqlalchemy import Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry, Pool
 
-from streamfw.brokerkit.store.orm_watch import report_wait, send_as_round_trip
+from streamfw.unit_of_work.orm_watch import report_wait, send_as_round_trip
 
 
 def report_waits_of(engine: Engine) -> None:

@@ -24,17 +24,17 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from streamfw.brokerkit.publish_sends import PublishSend
-from streamfw.brokerkit.signal import Signal
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.store.tracked import TRACKED, TrackedMessages
 from streamfw.contracts.worker_state import untimed
 from streamfw.errors import BrokerError
+from streamfw.errors.trouble import Trouble
 from streamfw.inbox.after_verdict import HasSucceeded, after_verdict
 from streamfw.inbox.publish_marks import send_of
 from streamfw.message import Message, MessageBatch, Outgoing
 from streamfw.outcome import Retry
 from streamfw.unit_of_work import current_unit
 from streamfw.util.clock import wall_time
+from streamfw.util.signal import Signal
 from streamfw.vocabulary.middleware import Next
 
 from .finished_publishes import FinishedPublishes

@@ -26,11 +26,11 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from streamfw.broker import Connection, UnitOfWork
-from streamfw.brokerkit.store.caller_unit import CallerUnit
 from streamfw.contracts.store.addresses import StoredAddresses
 from streamfw.contracts.store.relays import KnownRelay, RelayStore
 from streamfw.errors import BrokerRefused
 from streamfw.unit_of_work import CURRENT_UNIT
+from streamfw.unit_of_work.caller_unit import CallerUnit
 from streamfw.util.addresses import partial_addresses_of, same_broker
 
 from .ownership import Origin, serves

@@ -40,12 +40,12 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from streamfw.brokerkit.signal import Signal
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.store.relays import HeldRows
 from streamfw.errors import BrokerError, PublishError
+from streamfw.errors.trouble import Trouble
 from streamfw.message import Message
 from streamfw.outcome import DeadLetter
+from streamfw.util.signal import Signal
 
 from . import refusals
 from .held_names import HeldNameState, concerns_only_name

@@ -7,10 +7,10 @@ no relay. Rows that are still stored for the former broker would wait unnoticed.
 from __future__ import annotations
 
 from streamfw.broker import Health
-from streamfw.brokerkit.signal import Signal
 from streamfw.component import Component, RunningApp
 from streamfw.contracts.store.relays import KnownRelay
 from streamfw.errors import BrokerError
+from streamfw.util.signal import Signal
 
 from .outbox import queue_of
 from .routing import RowRouter

@@ -25,7 +25,6 @@ from typing import Final
 import msgspec
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.store.store_name import APP_STORE
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX, PREFIX_SLICE
 from streamfw.contracts.store.outbox import outbox_sources_of
 from streamfw.errors import PublishError, Rejected
@@ -44,6 +43,7 @@ from streamfw.message import (
 )
 from streamfw.observe.outbox_queues import NAME_HEADER, destination_of
 from streamfw.outcome import Backoff
+from streamfw.unit_of_work.store_name import APP_STORE
 from streamfw.util.conversions import unwrap_enum_fields
 
 from .ownership import Origin

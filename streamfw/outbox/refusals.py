@@ -12,8 +12,8 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import PublishError
+from streamfw.errors.trouble import Trouble
 from streamfw.message import Message, Outgoing
 
 UNHEALTHY_AFTER_SECONDS = 5.0  # without an accepted message, while refused ones wait

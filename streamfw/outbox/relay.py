@@ -28,17 +28,17 @@ from functools import partial
 import msgspec
 
 from streamfw.broker import Broker, Health
-from streamfw.brokerkit.signal import Signal
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp, UsingSubscriber
 from streamfw.contracts.optional import Contract
 from streamfw.contracts.store.outbox import outbox_sources_of
 from streamfw.contracts.store.relays import KnownRelay, RelayStore
 from streamfw.errors import ArgumentError, BrokerError, NotRunning, PublishError, Unroutable
 from streamfw.errors.publishes import is_permanent
+from streamfw.errors.trouble import Trouble
 from streamfw.message import Headers, Message, Outgoing
 from streamfw.outcome import DeadLetter, Outcome, Retry
 from streamfw.util.clock import wall_time
+from streamfw.util.signal import Signal
 from streamfw.vocabulary.declaration import Batch, Declaration
 from streamfw.vocabulary.middleware import Next
 

@@ -43,11 +43,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from streamfw.broker import Connection, Subscription
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.store.few_connections import own_transaction
 from streamfw.contracts.store.relays import KnownRelay, RelayStore
 from streamfw.errors import BrokerUnavailable
+from streamfw.errors.trouble import Trouble
 from streamfw.message import Headers, Message, Outgoing, dead_letter_headers
 from streamfw.outcome import ACK, DeadLetter
 from streamfw.util.clock import wall_time

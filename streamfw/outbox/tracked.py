@@ -38,21 +38,21 @@ from typing import Any, Final
 import msgspec
 
 from streamfw.broker import Health, UnitOfWork
-from streamfw.brokerkit.option_errors import describe_unknown_broker
-from streamfw.brokerkit.signal import Signal
-from streamfw.brokerkit.store.store_name import APP_STORE, resolve_store_name
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import ComponentUse, RunningApp, Sender, UsingSubscriber
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.relays import KnownRelay
 from streamfw.contracts.store.tracked import TRACKED, TrackedMessages, TrackedStore
 from streamfw.errors import BrokerError, BrokerUnavailable, OutcomeUnknown, PublishError, Rejected, Unavailable
+from streamfw.errors.option_errors import describe_unknown_broker
+from streamfw.errors.trouble import Trouble
 from streamfw.inbox.publish_marks import new_stamp
 from streamfw.message import SEND_HEADER, STAMP_HEADER, Message, MessageBatch, Outgoing
 from streamfw.outcome import ACK, Outcome
 from streamfw.unit_of_work import CURRENT_UNIT, add_step
+from streamfw.unit_of_work.store_name import APP_STORE, resolve_store_name
 from streamfw.util.conversions import app_name_text, exact_text
+from streamfw.util.signal import Signal
 from streamfw.vocabulary.middleware import Middleware, Next, NextPublish, PublishMiddleware
 
 from .acknowledger import Acknowledger, receipt_of

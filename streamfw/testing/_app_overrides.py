@@ -17,6 +17,7 @@ from streamfw.app import App
 from streamfw.app.sandbox import Harness
 from streamfw.broker import Broker, Connection
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
+from streamfw.brokerkit.shared.options import Shared
 from streamfw.config.settings import Settings
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.logs import SharedDelivery
@@ -24,7 +25,6 @@ from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.listening.readers import BroadcastDelivery
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import BuildError, ConfigError, NotRunning
-from streamfw.features.shared.options import Shared
 from streamfw.memory.source import MemoryDelivery
 from streamfw.vocabulary.lifespan import find_state
 

@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 from streamfw.app import App
 from streamfw.broker import UnitOfWork
-from streamfw.brokerkit.store.caller_unit import CallerUnit, CommitProbe
 from streamfw.contracts.store.transactions import CallerTransactions, Transactions
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
+from streamfw.unit_of_work.caller_unit import CallerUnit, CommitProbe
 
 from ._caller_transactions import in_test_case
 from ._records import PublishFunction, PublishRecorder, SubscriberRecorder

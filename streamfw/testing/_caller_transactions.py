@@ -25,7 +25,6 @@ from functools import partial
 from typing import Any
 
 from streamfw.broker import Connection, UnitOfWork
-from streamfw.brokerkit.private.django import TEST_CASES, is_test_case_block
 from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import PublishError, Unsupported
 from streamfw.jobs.keys import key_of
@@ -34,6 +33,7 @@ from streamfw.memory.store import MemoryStore
 from streamfw.message import Outgoing
 from streamfw.outbox.outbox import is_waiting_row, restore_message
 from streamfw.outcome import Outcome
+from streamfw.private.django import TEST_CASES, is_test_case_block
 from streamfw.unit_of_work import current_unit
 from streamfw.util.sync_bridge import run_in_loop
 

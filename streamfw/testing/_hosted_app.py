@@ -18,9 +18,9 @@ import msgspec
 
 from streamfw.app import App
 from streamfw.broker import Source, Subscription
+from streamfw.brokerkit.shared.options import Shared
 from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.engine.runtime.pump_plan import PumpPlan
-from streamfw.features.shared.options import Shared
 from streamfw.util.functions import run_location_of
 from streamfw.vocabulary.middleware import Call
 

@@ -41,13 +41,13 @@ from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import fields_of
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
+from streamfw.brokerkit.shared.options import Shared
+from streamfw.brokerkit.shared.source import SharedLogConnection
 from streamfw.contracts.logs import Removed
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.contracts.subscription import is_routed
 from streamfw.errors import LeaseLost, NeedsTestApp, PublishError, Rejected, SettleError, Unsupported
-from streamfw.features.shared.options import Shared
-from streamfw.features.shared.source import SharedLogConnection
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.memory.store import MemoryQueue, MemoryStore, StoredMessage
 from streamfw.memory.transaction import MemoryTransaction

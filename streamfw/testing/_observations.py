@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, overload
 
 from streamfw.app import App
 from streamfw.app.handler_lookup import find_queue
-from streamfw.brokerkit.option_errors import near
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import ROW_CODEC
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.codec import Codec, JsonCodec, decoded
 from streamfw.errors import NotRunning
+from streamfw.errors.option_errors import near
 from streamfw.message import CONTENT_TYPE
 from streamfw.outcome import Ack, DeadLetter, Drop, Outcome, Retry
 from streamfw.util.conversions import enum_value

@@ -43,7 +43,6 @@ from streamfw.app import App
 from streamfw.app.handler_lookup import find_queue
 from streamfw.app.sandbox import SandboxState
 from streamfw.broker import Broker, UnitOfWork
-from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.config.settings import Settings
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import CallerTransactions
@@ -52,6 +51,7 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import BrokerRefused
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
+from streamfw.private.django import under_django_tests
 from streamfw.util.sync_bridge import await_in_loop, run_in_loop, start_thread
 from streamfw.vocabulary.publish_options import PublishOptions
 

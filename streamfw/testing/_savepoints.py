@@ -14,9 +14,9 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any
 
-from streamfw.brokerkit.private.other_libraries import without_proxy
 from streamfw.contracts.store.sql import Undo
 from streamfw.contracts.store.watch import StatementWatch
+from streamfw.private.other_libraries import without_proxy
 
 
 async def follow_savepoints(

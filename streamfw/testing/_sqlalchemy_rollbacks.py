@@ -12,7 +12,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from streamfw.brokerkit.store.uncommitted import warn_if_connection_uncommitted, warn_if_session_uncommitted
+from streamfw.unit_of_work.uncommitted import warn_if_connection_uncommitted, warn_if_session_uncommitted
 
 _ATTRIBUTE: Final = "_streamfw_undo_log"  # where a session or connection keeps its `_UndoLog`
 

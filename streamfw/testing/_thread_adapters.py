@@ -16,7 +16,7 @@ from concurrent.futures import Executor
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 
-from streamfw.brokerkit.private import anyio, asgiref, django
+from streamfw.private import anyio, asgiref, django
 
 
 def check_libraries() -> None:

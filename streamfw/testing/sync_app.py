@@ -21,11 +21,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack, cast, overload
 
 from streamfw.app import App
-from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import with_thread_connection
 from streamfw.errors import NotRunning, Unsupported
 from streamfw.jobs import Jobs
+from streamfw.unit_of_work.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.util.lazy_text import with_active_language
 from streamfw.util.refusal import UnsupportedMethod
 from streamfw.util.sync_bridge import TEST_LOOPS, run_in_this_thread

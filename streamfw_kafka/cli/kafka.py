@@ -15,7 +15,6 @@ from typing import Annotated
 import typer
 
 from streamfw.broker import Position
-from streamfw.brokerkit.option_errors import near as near_word
 from streamfw.cli.brokers import BrokerKind
 from streamfw.cli.output import (
     AppOption,
@@ -31,6 +30,7 @@ from streamfw.cli.output import (
     table,
 )
 from streamfw.cli.typer_program import Program
+from streamfw.errors.option_errors import near as near_word
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, counted, number
 from streamfw_kafka.admin.group_status import GroupPartition, GroupStatus

@@ -29,9 +29,9 @@ from aiokafka.errors import (
 )
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.util.signal import Signal
 from streamfw_kafka.errors import translate_error
 from streamfw_kafka.protocol.group_consumer import GroupConsumer
 from streamfw_kafka.settings import Settings

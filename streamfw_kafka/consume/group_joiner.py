@@ -29,10 +29,10 @@ from aiokafka import TopicPartition
 from aiokafka.errors import KafkaError, RebalanceInProgressError, UnknownMemberIdError
 
 from streamfw.broker import Position, Subscription
+from streamfw.brokerkit.shared.handover import merge_progress
 from streamfw.config.command_urls import with_broker_url
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
-from streamfw.features.shared.handover import merge_progress
 from streamfw.message import Outgoing
 from streamfw.util.cancellation import to_its_end
 from streamfw_kafka.admin.cluster import Cluster

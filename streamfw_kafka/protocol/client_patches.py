@@ -17,8 +17,8 @@ from aiokafka.cluster import ClusterMetadata
 from aiokafka.errors import StaleMetadata
 from aiokafka.protocol.metadata import MetadataRequest
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError
+from streamfw.errors.trouble import Trouble
 from streamfw_kafka.errors import DRIVER_ERRORS, LoginFailed
 
 from .fetch_buffers import separate_formats

@@ -29,7 +29,7 @@ from aiokafka.protocol.produce import ProduceRequest
 
 from streamfw.brokerkit.keepalive import keep_alive
 from streamfw.brokerkit.secrets import SecretUnavailable, current_tls
-from streamfw.brokerkit.trouble import Trouble
+from streamfw.errors.trouble import Trouble
 from streamfw_kafka.errors import DRIVER_ERRORS, LoginFailed, describe_refusal
 from streamfw_kafka.settings import Settings
 

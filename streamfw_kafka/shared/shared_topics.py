@@ -14,15 +14,15 @@ from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 
 from streamfw.broker import QueueStatus, Subscription
+from streamfw.brokerkit.shared.discarding import SharedRemoval
+from streamfw.brokerkit.shared.handover import forget_group
+from streamfw.brokerkit.shared.inspection import group_status, inspect_group, retrying_messages, waiting_messages
+from streamfw.brokerkit.shared.options import Shared
+from streamfw.brokerkit.shared.replica import Replica
+from streamfw.brokerkit.shared.source import SharedLogConnection, SharedSource
 from streamfw.contracts.administration import Portion, Removal, RetryingMessage
 from streamfw.contracts.logs import Progress, Removed
 from streamfw.errors import BrokerRefused
-from streamfw.features.shared.discarding import SharedRemoval
-from streamfw.features.shared.handover import forget_group
-from streamfw.features.shared.inspection import group_status, inspect_group, retrying_messages, waiting_messages
-from streamfw.features.shared.options import Shared
-from streamfw.features.shared.replica import Replica
-from streamfw.features.shared.source import SharedLogConnection, SharedSource
 from streamfw.message import Message
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic
 from streamfw_kafka.admin.groups import withdraw

@@ -23,12 +23,12 @@ from msgspec.structs import replace
 from streamfw.broker import DeadLetters, QueueStatus, Subscription
 from streamfw.brokerkit.own_tables.administration import DatabaseAdministration
 from streamfw.brokerkit.own_tables.routes import TableRoutes
+from streamfw.brokerkit.shared.discarding import SharedRemoval
+from streamfw.brokerkit.shared.handover import forget_group, mark_forgotten
+from streamfw.brokerkit.shared.inspection import group_status, inspect_group, retrying_messages, waiting_messages
 from streamfw.contracts.administration import Administration, Discarding, Portion, Removal, Retrying, RetryingMessage
 from streamfw.contracts.logs import Removed
 from streamfw.errors import BrokerRefused, PublishError, Unsupported
-from streamfw.features.shared.discarding import SharedRemoval
-from streamfw.features.shared.handover import forget_group, mark_forgotten
-from streamfw.features.shared.inspection import group_status, inspect_group, retrying_messages, waiting_messages
 from streamfw.message import Message, Outgoing
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.log.log_table import LogTable

@@ -28,7 +28,7 @@ async def read_claimed(
 ) -> list[Message]:
     """Return the first `limit` claimed messages of a group, without their bodies. Raises `BrokerError`.
 
-    See `streamfw.observe.unstarted.ListsClaims`.
+    See `streamfw.administration.unstarted.ListsClaims`.
     """
     rows = await connection.fetch(with_schema(_CLAIMED_SQL, schema), name, group, limit)
     return [

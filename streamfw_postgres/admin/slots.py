@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict, replace
 
+from streamfw.administration.findings import as_sentence
 from streamfw.contracts.administration import Detail
-from streamfw.observe.findings import as_sentence
 from streamfw.util.quantities import format_mebibytes
 from streamfw_postgres.wal.abandoned_slots import abandoned_on_primary, describe_abandoned_slot
 from streamfw_postgres.wal.gaps import Gap, describe_gaps

@@ -12,11 +12,11 @@ import typer
 
 from streamfw.app import App
 from streamfw.app.process import run
-from streamfw.brokerkit.option_errors import WrongOptions
 from streamfw.cli.output import CommandError, reporting, say, warn_of_placeholders
 from streamfw.codec.type_hints import without_none
 from streamfw.config.reading import ENV_PREFIX, read_options
 from streamfw.errors import ConfigError
+from streamfw.errors.option_errors import WrongOptions
 from streamfw_postgres.capture import capture as capture_app
 from streamfw_postgres.capture import change_shards, create_missing
 

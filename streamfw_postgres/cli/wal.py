@@ -13,6 +13,7 @@ from typing import Annotated
 
 import typer
 
+from streamfw.administration.findings import as_sentence
 from streamfw.app.suggested_commands import complete_commands, suggest_command
 from streamfw.cli.brokers import places_to_change
 from streamfw.cli.output import (
@@ -30,7 +31,6 @@ from streamfw.cli.output import (
     table,
 )
 from streamfw.config.command_urls import with_broker
-from streamfw.observe.findings import as_sentence
 from streamfw.util.printable import printable
 from streamfw.util.quantities import format_mebibytes
 from streamfw_postgres.admin.slots import SlotListing, is_abandoned, slot_detail, slot_problems

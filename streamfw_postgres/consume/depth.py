@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final
 
-from streamfw.brokerkit.loop_call import LoopCall
 from streamfw.contracts.supervisor import Supervisor
+from streamfw.util.loop_call import LoopCall
 from streamfw.util.pace import MeasurementPace
 
 from .group import QueueGroup

@@ -21,9 +21,9 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from streamfw.brokerkit.leases.rows import MIN_LEASE_SECONDS
-from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError
+from streamfw.util.signal import Signal
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.schema.shards import ALL_SHARDS, SHARD_SQL
 from streamfw_postgres.sessions.shared import SharedConnection

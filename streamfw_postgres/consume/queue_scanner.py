@@ -17,9 +17,9 @@ from collections.abc import Callable
 
 import asyncpg
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError
+from streamfw.errors.trouble import Trouble
 from streamfw_postgres.sessions.shared import SharedConnection
 
 from .claiming import Claimer

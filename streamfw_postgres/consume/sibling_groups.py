@@ -19,8 +19,8 @@ import asyncpg
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.groups import sibling_groups
+from streamfw.brokerkit.shared.options import Shared
 from streamfw.errors import BrokerError
-from streamfw.features.shared.options import Shared
 from streamfw_postgres.errors import is_lock_timeout
 from streamfw_postgres.log.options import Log
 from streamfw_postgres.log.tables import INTAKE

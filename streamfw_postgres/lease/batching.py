@@ -27,9 +27,9 @@ from typing import NamedTuple
 
 import asyncpg
 
-from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerError
+from streamfw.util.signal import Signal
 from streamfw_postgres.consume.claim_requests import ClaimRequest, Record
 from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.consume.polling import Poller

@@ -21,10 +21,10 @@ import msgspec
 
 from streamfw.broker import Position
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.logs import OFFSET_BITS, ONLY_FOR, ReadableLog, Scan, SharedDelivery, Survey
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.errors.trouble import Trouble
 from streamfw_postgres.schema import headers
 
 from .log_table import LogTable

@@ -11,8 +11,8 @@ from datetime import timedelta
 import msgspec
 
 from streamfw.broker import Position, Subscription
-from streamfw.features.shared.options import Shared
-from streamfw.features.shared.reader import position_mistake
+from streamfw.brokerkit.shared.options import Shared
+from streamfw.brokerkit.shared.reader import position_mistake
 from streamfw.util.addresses import same_broker
 
 from .tables import INTAKE

@@ -16,9 +16,9 @@ from contextlib import suppress
 from typing import Final, Protocol, cast
 
 from streamfw.broker import Health
-from streamfw.brokerkit.signal import Signal
 from streamfw.component import Component, RunningApp
 from streamfw.errors import BrokerError
+from streamfw.util.signal import Signal
 from streamfw_postgres.publish.emit_slots import MISSING, READY, STATE_SQL, USABLE_SQL, EmitSlots
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from streamfw.brokerkit.store.callers import may_use_unverified, wrong_database_error
 from streamfw.errors import BrokerError
+from streamfw.unit_of_work.callers import may_use_unverified, wrong_database_error
 from streamfw.util.addresses import same_broker
 from streamfw.util.cancellation import to_its_end
 from streamfw.util.sync_bridge import await_with_loop

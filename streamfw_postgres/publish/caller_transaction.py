@@ -11,10 +11,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from streamfw.brokerkit.own_tables.routes import TableRoutes
-from streamfw.brokerkit.store.caller_unit import CallerUnit, CommitProbe
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import BrokerRefused, PublishError
 from streamfw.message import Outgoing
+from streamfw.unit_of_work.caller_unit import CallerUnit, CommitProbe
 from streamfw_postgres.errors import sqlstate_of
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import DedicatedConnection

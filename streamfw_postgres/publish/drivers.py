@@ -15,7 +15,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from streamfw.brokerkit.store.callers import (
+from streamfw.errors import Unsupported
+from streamfw.unit_of_work.callers import (
     CallerConnection,
     Drivers,
     caller_connections,
@@ -24,7 +25,6 @@ from streamfw.brokerkit.store.callers import (
     needs_transaction,
     no_transaction_error,
 )
-from streamfw.errors import Unsupported
 
 from .transaction_store import Fetch
 

@@ -25,8 +25,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError
+from streamfw.errors.trouble import Trouble
 from streamfw.util.sync_bridge import await_with_loop
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.wal.emitted_messages import EmittedMessages

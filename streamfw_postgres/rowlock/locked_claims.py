@@ -24,8 +24,8 @@ import asyncpg
 from asyncpg.transaction import Transaction
 
 from streamfw.brokerkit.leases.rows import Claim, Version, new_token
-from streamfw.brokerkit.store.time_limits import limit_reached
 from streamfw.errors import BrokerError
+from streamfw.unit_of_work.time_limits import limit_reached
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translate_error
 from streamfw_postgres.sessions.dedicated import Cut
 from streamfw_postgres.sessions.pool import HandlerPool, end_connection, is_ended

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from weakref import WeakSet
 
-from streamfw.brokerkit.store.orm_watch import OrmWatch
+from streamfw.unit_of_work.orm_watch import OrmWatch
 
 from .settings import Pooled
 

@@ -19,13 +19,13 @@ from typing import Any, Final, Literal, TypeAlias
 import asyncpg
 from asyncpg.transaction import Transaction
 
-from streamfw.brokerkit.connection_locks import refuse_connection_lock
 from streamfw.brokerkit.failover import ConnectionState
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import BrokerUnavailable
 from streamfw.orm.databases import keys_of_driver
 from streamfw.orm.escapes import is_database_of, is_handler_running, is_test_transaction, must_join, refuse_statement
 from streamfw.unit_of_work import CURRENT_UNIT
+from streamfw.unit_of_work.connection_locks import refuse_connection_lock
 from streamfw_postgres.private import pending_reply
 
 from .older_asyncpg import LEAKS_CANCELLATIONS, wait_for_cancellation

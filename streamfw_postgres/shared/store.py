@@ -21,12 +21,12 @@ from typing import Final
 import asyncpg
 
 from streamfw.broker import Subscription
+from streamfw.brokerkit.shared.handover import FORGOTTEN_SUFFIX
+from streamfw.brokerkit.shared.inspection import group_status
+from streamfw.brokerkit.shared.replica import Replica
 from streamfw.contracts.logs import Removed
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerError, BrokerRefused
-from streamfw.features.shared.handover import FORGOTTEN_SUFFIX
-from streamfw.features.shared.inspection import group_status
-from streamfw.features.shared.replica import Replica
 from streamfw.features.sqs.contracts import GROUP as SQS_GROUP
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.consume.polling import PollRequest

@@ -18,9 +18,9 @@ from datetime import timedelta
 import asyncpg
 import msgspec
 
+from streamfw.brokerkit.shared.handover import mark_forgotten
+from streamfw.brokerkit.shared.reader import SharedReader
 from streamfw.contracts.logs import Removed
-from streamfw.features.shared.handover import mark_forgotten
-from streamfw.features.shared.reader import SharedReader
 from streamfw.features.sqs.budget import Budget
 from streamfw.features.sqs.contents import EXTRAS_HEADER
 from streamfw.features.sqs.contracts import GROUP, RETENTION, Catalog, Definition, Sent, SqsStore, StoredQueue

@@ -17,10 +17,10 @@ from functools import partial
 
 import asyncpg
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable, PublishError
+from streamfw.errors.trouble import Trouble
 from streamfw.message import Outgoing
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.errors import is_lock_timeout

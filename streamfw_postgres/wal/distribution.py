@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from itertools import dropwhile
 from typing import Final
 
-from streamfw.brokerkit.signal import Signal
+from streamfw.util.signal import Signal
 
 from .feed import Feed
 from .pgoutput import ChangedRow, LogicalMessage

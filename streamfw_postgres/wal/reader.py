@@ -34,9 +34,9 @@ from typing import Final, cast
 import asyncpg
 
 from streamfw.broker import Health
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.errors.trouble import Trouble
 from streamfw.util.cancellation import ended, to_its_end
 from streamfw_postgres.optional_facts import fetch_facts
 

@@ -24,8 +24,8 @@ from typing import Any, Final
 
 import asyncpg
 
-from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.util.signal import Signal
 from streamfw_postgres.errors import translate_error
 
 from .pgoutput import Event, PgoutputDecoder

@@ -23,9 +23,9 @@ from yarl import URL
 
 from streamfw.brokerkit.secret_refresh import start_secret_refresh
 from streamfw.brokerkit.secrets import Secret, certificate_alert
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.errors.trouble import Trouble
 from streamfw_rabbit.errors import DRIVER_ERRORS, AccessRefused, CloseReason, error_for_close, translate_error
 
 from .connection import ServerConnection

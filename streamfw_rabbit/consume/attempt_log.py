@@ -28,9 +28,9 @@ from typing import Annotated, Final
 import msgspec
 
 from streamfw.brokerkit import backoff
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import DONE, StepResult
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable, Rejected
+from streamfw.errors.trouble import Trouble
 from streamfw.message import Outgoing
 from streamfw_rabbit.admin.browser import QueueBrowser
 from streamfw_rabbit.amqp.channel import FieldValue, Properties

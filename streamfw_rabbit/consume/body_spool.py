@@ -15,8 +15,8 @@ from contextlib import suppress
 from io import FileIO
 from typing import Final, NamedTuple
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerUnavailable
+from streamfw.errors.trouble import Trouble
 from streamfw_rabbit.amqp.channel import RawDelivery
 
 log = logging.getLogger("streamfw.rabbit")

@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Sequence
 
 from streamfw.broker import Delivery, Settlement, Source, Subscription
-from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerUnavailable, SettleError
+from streamfw.util.signal import Signal
 from streamfw_rabbit.amqp.channel import Channel, RawDelivery
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 

@@ -23,12 +23,12 @@ import time
 from typing import Final
 
 from streamfw.broker import PumpControl, Settlement
-from streamfw.brokerkit.backoff import backoff
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import Blocked, BrokerClosed, BrokerError, PublishError, Rejected, Unavailable
+from streamfw.errors.trouble import Trouble
 from streamfw.message import Outgoing
 from streamfw.outcome import Retry
+from streamfw.util.backoff import backoff
 from streamfw_rabbit.amqp import properties as _content
 from streamfw_rabbit.amqp.channel import FieldValue, Properties
 from streamfw_rabbit.amqp.frame_writer import properties_fit

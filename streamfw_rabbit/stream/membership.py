@@ -35,11 +35,11 @@ from collections.abc import Callable
 from typing import Final
 
 from streamfw.broker import Delivery, Health, Subscription
-from streamfw.brokerkit.backoff import backoff
-from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.store.offsets import Bookmark, OffsetStore, Place
 from streamfw.errors import BrokerError, BrokerUnavailable
+from streamfw.util.backoff import backoff
 from streamfw.util.cancellation import ended
+from streamfw.util.signal import Signal
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor, ServerConnection
 from streamfw_rabbit.settings import Settings
 from streamfw_rabbit.topology.declarations import declare_plan, is_queue_missing, missing_as_transient

@@ -25,7 +25,6 @@ from contextlib import suppress
 from typing import Final
 
 from streamfw.broker import Delivery, Health, Position, Settlement, Source, Subscription
-from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import (
     BrokerClosed,
@@ -37,6 +36,7 @@ from streamfw.errors import (
     Unsupported,
 )
 from streamfw.outcome import ACK, Ack, Drop
+from streamfw.util.signal import Signal
 from streamfw_rabbit.amqp.channel import RawDelivery
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.consume.attempt_log import AttemptLog, AttemptRecord

@@ -21,9 +21,9 @@ import shlex
 from typing import Final
 
 from streamfw.brokerkit import Signal, backoff
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import DONE, StepResult
 from streamfw.errors import BrokerClosed, BrokerError
+from streamfw.errors.trouble import Trouble
 from streamfw_rabbit.amqp.connection import ServerConnection
 from streamfw_rabbit.amqp.idle_consumers import open_idle_consumers
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor

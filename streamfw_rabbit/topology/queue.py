@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, TypeAlias, get_args
 import msgspec
 
 from streamfw.broker import Route
-from streamfw.brokerkit.option_errors import near
+from streamfw.errors.option_errors import near
 from streamfw_rabbit.amqp.channel import FieldValue
 from streamfw_rabbit.settings import MIN_DELIVERY_LIMIT, Declare
 

@@ -23,8 +23,8 @@ from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError
+from streamfw.errors.trouble import Trouble
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor, Declarer
 from streamfw_rabbit.errors import NotFound, TopologyMismatch
 

@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final, TypeAlias
 
-from streamfw.brokerkit.option_errors import near
 from streamfw.errors import BrokerRefused
+from streamfw.errors.option_errors import near
 
 Version: TypeAlias = "tuple[int, ...]"
 

@@ -41,7 +41,7 @@ return found
 async def claimed(
     client: RedisClient, name: str, group: str, limit: int, *, with_bodies: bool = False
 ) -> list[Message]:
-    """Return the first claimed messages of a group; see `streamfw.observe.unstarted.ListsClaims`."""
+    """Return the first claimed messages of a group; see `streamfw.administration.unstarted.ListsClaims`."""
     messages = []
     for entry_id, fields, delivery_count in await client.run(
         _LIST_CLAIMED, script_keys(name, group), to_bytes(group), "", min(limit, _MAX_ENTRIES), int(with_bodies)

@@ -20,11 +20,11 @@ import msgspec
 from hiredis import ReplyError
 
 from streamfw.broker import Delivery, Health, Settlement, Source, Subscription
-from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.errors import BrokerClosed, BrokerUnavailable, SettleError, Unsupported
 from streamfw.message import new_message_id
 from streamfw.outcome import Ack, Drop
+from streamfw.util.signal import Signal
 from streamfw_redis.client import RedisClient, Script
 from streamfw_redis.layout import ENVELOPE_MAGIC, EntryContent, parse_channel_message, parse_entry, to_bytes
 from streamfw_redis.name_kinds import stream_refusal

@@ -14,9 +14,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from streamfw import App, subscriber
 from streamfw.broker import Health
+from streamfw.brokerkit.shared.options import Shared
 from streamfw.change import Change
 from streamfw.cli.alerts import alerts
-from streamfw.features.shared.options import Shared
 from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.metrics import KNOWN, collect
 from streamfw.observe.prometheus import collector

@@ -11,10 +11,10 @@ import msgspec
 import pydantic
 
 from streamfw import App, Batch, Drop, Header, Message, Publisher, every, subscriber
+from streamfw.brokerkit.shared.options import Shared
 from streamfw.change import Change
 from streamfw.codec import MsgpackCodec
 from streamfw.debezium import DebeziumEnvelope
-from streamfw.features.shared.options import Shared
 from streamfw_kafka import Topic
 from streamfw_postgres import PostgresOffsets, QueueTable, Wal
 from streamfw_rabbit import Exchange, RabbitQueue, Stream

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 import pytest
 
 from streamfw import App, Broadcast, Message, subscriber
-from streamfw.app import pausing
+from streamfw.administration import pausing
+from streamfw.administration.depths import Place, read_depths
 from streamfw.brokerkit.sql import connection as sql_connection
 from streamfw.engine.listening import hub
 from streamfw.errors import BrokerRefused, MessagesMissed, Unroutable
-from streamfw.observe.depths import Place, read_depths
 from streamfw.outbox import Outbox
 from streamfw.testing import TestApp
 from streamfw_postgres.consume import group

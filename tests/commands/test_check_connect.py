@@ -148,7 +148,7 @@ def test_a_command_names_the_missing_url(command, words):
 @pytest.mark.parametrize("scheme", ["sqlite", pytest.param("postgres+embedded", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("name", "queue"), [("shop", "orders"), ("default", "sales")], ids=["group", "queue"])
 def test_messages_that_would_be_left_behind_are_reported(command, tmp_path, monkeypatch, scheme, name, queue):
-    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0.0)
+    monkeypatch.setattr("streamfw.administration.left_behind.TAKEN_WITHIN_SECONDS", 0.0)
     url = f"{scheme}:///{tmp_path}/data"
     former = App(reader("orders"), name="default", broker=url)
 

@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from streamfw import App, Shared, subscriber
-from streamfw.app import pausing
+from streamfw.administration import pausing
 from streamfw.errors import BrokerUnavailable
 from streamfw.observe.http.server import SingleProcess, serving
 from streamfw_postgres import Log, PostgresBroker

@@ -19,7 +19,7 @@ OTHERS = {("orders", "audit"), ("refunds", "shop")}
 
 @pytest.fixture
 async def db(request, migrated, monkeypatch):
-    monkeypatch.setattr("streamfw.app.pausing.PAUSE_POLL_SECONDS", 0.01)
+    monkeypatch.setattr("streamfw.administration.pausing.PAUSE_POLL_SECONDS", 0.01)
     async with table_in(request.param, request) as table:
         yield table.db
 

@@ -15,12 +15,13 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, Backoff, __version__, subscriber
+from streamfw.administration import findings, stored_reports
 from streamfw.app import process_report
 from streamfw.cli import status as status_command
 from streamfw.dashboard.process_watcher import ThisProcess
-from streamfw.engine.runtime import blocked_messages, fetcher, worker_demand
+from streamfw.engine.health import blocked_messages
+from streamfw.engine.runtime import fetcher, worker_demand
 from streamfw.errors import Blocked
-from streamfw.observe import findings, stored_reports
 from tests.dashboard.kit import text_of, visiting
 from tests.helpers import eventually
 from tests.services.pgbouncer import pgbouncer

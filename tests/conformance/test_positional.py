@@ -13,9 +13,9 @@ from streamfw.broker import Broker, Delivery, Settlement, Subscription
 from streamfw.errors import PartitionRevoked, SettleError
 from streamfw.message import Outgoing, new_message_id
 from streamfw.outcome import ACK, Outcome
-from streamfw.testing._positional import PositionalSource
 from streamfw.testing.conformance import BrokerConformance
-from streamfw.testing.synthetic import PositionalBroker
+from tests.conformance.synthetic import PositionalBroker
+from tests.conformance.synthetic.positional import PositionalSource
 from tests.helpers import PATIENCE, eventually
 
 

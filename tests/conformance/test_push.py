@@ -12,7 +12,7 @@ from streamfw.errors import BrokerUnavailable, StaleDelivery, Unavailable, Unrou
 from streamfw.message import Outgoing, new_message_id
 from streamfw.outcome import ACK, RELEASE
 from streamfw.testing.conformance import BrokerConformance
-from streamfw.testing.synthetic import PushBroker
+from tests.conformance.synthetic import PushBroker
 from tests.helpers import eventually
 
 

@@ -6,6 +6,8 @@ from typing import Annotated
 import pytest
 
 from streamfw import App, Publisher, every, subscriber
+from streamfw.administration.depths import Depth
+from streamfw.administration.findings import WORDS, no_group_finding
 from streamfw.broker import Health
 from streamfw.dashboard import Dashboard
 from streamfw.dashboard.broker_watcher import BrokerWatcher
@@ -16,9 +18,7 @@ from streamfw.dashboard.rates import Rates
 from streamfw.dashboard.service import service_of
 from streamfw.errors import ConfigError
 from streamfw.memory import MemoryBroker
-from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import STATES, Diagnosis
-from streamfw.observe.findings import WORDS, no_group_finding
 from streamfw.observe.health import AppHealth
 from streamfw.observe.http.activity import Activity, SubscriberActivity
 from streamfw.observe.http.reports import Report

@@ -7,8 +7,8 @@ import pytest
 
 from streamfw import App, every
 from streamfw.contracts.store.schedules import ScheduleStore
-from streamfw.features.scheduling.last_run import last_run
 from streamfw.jobs import Jobs
+from streamfw.jobs.schedules.last_run import last_run
 from tests.helpers import eventually
 from tests.unit.jobs.kit import STORES, store_url
 

@@ -7,10 +7,10 @@ import re
 import pytest
 
 from streamfw import App, Backoff, subscriber
+from streamfw.administration.error_groups import group_by_error
 from streamfw.engine.runtime import pump_diagnosis
 from streamfw.message import ERROR, ERROR_PLACE, Headers, Message
 from streamfw.observe.diagnosis import Diagnosis, most_severe
-from streamfw.observe.error_groups import group_by_error
 from streamfw.observe.messages import search_messages
 from tests.helpers import eventually
 from tests.unit.kept_broker import runner

@@ -12,7 +12,7 @@ from shop.models import Order
 from streamfw import App, current_transaction
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Jobs
-from streamfw.brokerkit.store.callers import transaction_optional
+from streamfw.unit_of_work.callers import transaction_optional
 
 class Detailed(Jobs):
     detailed = True

@@ -13,9 +13,9 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from streamfw.brokerkit.leases.term import term_of
+from streamfw.brokerkit.shared import snapshots
+from streamfw.brokerkit.shared.inspection import inspect_group
 from streamfw.errors import BrokerError
-from streamfw.features.shared import snapshots
-from streamfw.features.shared.inspection import inspect_group
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_postgres import PostgresBroker
 from tests.helpers import eventually, worked_off

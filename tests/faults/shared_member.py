@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from streamfw import App, Message, Retry, Shared, subscriber
-from streamfw.features.shared import replica, snapshots
+from streamfw.brokerkit.shared import replica, snapshots
 from streamfw_postgres import Log
 
 ENTRY = struct.Struct("dqqq")  # time, number, address, attempt

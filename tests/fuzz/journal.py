@@ -5,11 +5,11 @@ from contextlib import suppress
 
 import msgspec
 
+from streamfw.brokerkit.shared import snapshots
+from streamfw.brokerkit.shared.replica import Replica
+from streamfw.brokerkit.shared.requests import seal, unseal
 from streamfw.contracts.store.journals import Tail
 from streamfw.errors import BrokerRefused
-from streamfw.features.shared import snapshots
-from streamfw.features.shared.replica import Replica
-from streamfw.features.shared.requests import seal, unseal
 
 DOCUMENT = msgspec.msgpack
 

@@ -8,8 +8,8 @@ import pytest
 
 from streamfw import App, Backoff, DeadLetter, Drop, Message, subscriber
 from streamfw.contracts.store.jobs import Record
-from streamfw.features.scheduling import every
 from streamfw.jobs import Finished, JobFailed, Jobs, JobStore, Progress
+from streamfw.jobs.schedules import every
 from streamfw.jobs.set_retention import release_purged
 from streamfw.message import ORIGIN_GROUP
 from tests.helpers import eventually

@@ -14,9 +14,9 @@ from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from streamfw import App, current_transaction, subscriber
-from streamfw.brokerkit.store.callers import maybe_await
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Finished
+from streamfw.unit_of_work.callers import maybe_await
 from tests.unit.jobs.kit import SOON, Detailed, reaches, store_url
 
 KINDS = "sqlite", "mysql", "postgres"

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cases("repetition", url="mysql")]
 
 @pytest.fixture(autouse=True)
 def every_record_is_late(monkeypatch):
-    monkeypatch.setattr("streamfw.discarding.job_records._LATE_RECORD_DELAYS", (0,))
+    monkeypatch.setattr("streamfw.administration.job_records._LATE_RECORD_DELAYS", (0,))
     monkeypatch.setattr("streamfw.jobs.sender.PROMPT_PUBLISH_SECONDS", -math.inf)
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from streamfw import App, Backoff, Message, Retry, cron, every, subscriber
 from streamfw.component import Component
-from streamfw.features.scheduling import Cron
-from streamfw.features.scheduling.scheduler import Scheduler
+from streamfw.jobs.schedules import Cron
+from streamfw.jobs.schedules.scheduler import Scheduler
 from streamfw.memory.broker import MemoryBroker
 from streamfw_postgres import PostgresBroker
 from tests.helpers import blocks_a_session, eventually
@@ -39,7 +39,7 @@ def clock(monkeypatch):
     """The time of day, in a list. It moves only when the test moves it."""
     now = [at("2026-06-01T12:00Z")]
     monkeypatch.setattr(Scheduler, "now", lambda self: now[0])
-    monkeypatch.setattr("streamfw.features.scheduling.scheduler._CLOCK_CHECK_SECONDS", 0.02)
+    monkeypatch.setattr("streamfw.jobs.schedules.scheduler._CLOCK_CHECK_SECONDS", 0.02)
     return now
 
 

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from streamfw import App, Limit, Message, subscriber
+from streamfw.administration.unstarted import read_blocked_by_key
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.limits import NamedLimit
-from streamfw.observe.unstarted import read_blocked_by_key
 from tests.helpers import eventually, pumps_of
 
 LOCKS = NamedLimit(1, by="key", shared=True, name="locks")
@@ -211,7 +211,7 @@ async def test_a_queue_whose_worker_was_busy_at_its_turn_gets_the_lock(url, pref
 
 @pytest.mark.parametrize("url", ["sqlite"], indirect=True)
 async def test_no_turn_is_owed_for_a_waiter_that_has_gone(url, monkeypatch):
-    monkeypatch.setattr("streamfw.features.limits.locks._TURN_TIMEOUT", 6000)
+    monkeypatch.setattr("streamfw.engine.limits.locks._TURN_TIMEOUT", 6000)
     begun = []
     ends = asyncio.Queue()
 

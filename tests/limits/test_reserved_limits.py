@@ -8,8 +8,8 @@ import pytest
 
 from streamfw import App, Limit, subscriber
 from streamfw.config.command_urls import command_url
+from streamfw.engine.limits import reservations
 from streamfw.errors import BrokerRefused
-from streamfw.features.limits import reservations
 from streamfw_postgres.schema import migrations
 from streamfw_postgres.schema.queues import QUEUES
 from tests.helpers import eventually
@@ -39,7 +39,7 @@ def claims(monkeypatch):
 
 async def test_a_message_costs_no_request_while_permits_are_left(url, claims, monkeypatch):
     monkeypatch.setattr(reservations, "_MAX_RENEW_INTERVAL", 600.0)
-    monkeypatch.setattr("streamfw.features.limits.gate.SPARE_PERMIT_SECONDS", 600.0)
+    monkeypatch.setattr("streamfw.engine.limits.gate.SPARE_PERMIT_SECONDS", 600.0)
     handled = []
 
     @subscriber("q", limit=Limit(8))

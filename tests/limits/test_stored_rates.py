@@ -6,14 +6,14 @@ from collections import Counter
 import pytest
 
 from streamfw import App, Limit, Message, subscriber
+from streamfw.engine.limits.reservations import Reservations
 from streamfw.errors import BrokerRefused
-from streamfw.features.limits.reservations import Reservations
 from streamfw.memory.broker import MemoryBroker
 from streamfw.testing import TestApp
-from streamfw.testing.synthetic import PositionalBroker
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.rates.store import PostgresRates
 from streamfw_sqlite import SqliteBroker
+from tests.conformance.synthetic import PositionalBroker
 from tests.helpers import eventually, pumps_of
 
 pytestmark = pytest.mark.usefixtures("migrated")
@@ -136,8 +136,8 @@ async def test_one_key_does_not_take_the_turns_of_others(broker):
 async def test_many_begins_share_a_round_trip(on_postgres, by, monkeypatch):
     seen, calls, reserve = [], [], PostgresRates.reserve
     monkeypatch.setattr(PostgresRates, "reserve", lambda *args: calls.append(1) or reserve(*args))
-    monkeypatch.setattr("streamfw.features.limits.reservations._MIN_VALID_SECONDS", 60)
-    monkeypatch.setattr("streamfw.features.limits.limiter._RESERVE_AHEAD_SECONDS", 60)
+    monkeypatch.setattr("streamfw.engine.limits.reservations._MIN_VALID_SECONDS", 60)
+    monkeypatch.setattr("streamfw.engine.limits.limiter._RESERVE_AHEAD_SECONDS", 60)
     async with App(
         counting(seen, Limit(10_000, per=60, by=by), prefetch=500), broker=on_postgres, name="default"
     ).running() as app:

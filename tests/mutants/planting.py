@@ -15,7 +15,6 @@ GUARANTEES = {
             "handler_transaction",
             "key_handover",
             "key_lanes",
-            "known_retries",
             "lease_check",
             "message_expiry",
             "message_snapshots",
@@ -31,8 +30,9 @@ GUARANTEES = {
             "worker_pool*",
         )
     ],
+    "retries": ["streamfw/engine/health/known_retries.py"],
     "transactions": [
-        "streamfw/unit_of_work.py",
+        "streamfw/unit_of_work/__init__.py",
         "streamfw/orm/**/*.py",
         "streamfw/brokerkit/sql/source.py",
         "streamfw/brokerkit/sql/transactions.py",

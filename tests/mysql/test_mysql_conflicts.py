@@ -9,8 +9,8 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from streamfw import App, subscriber
 from streamfw.brokerkit.sql.rows import SqlRows
-from streamfw.brokerkit.store.conflicts import is_conflict
 from streamfw.orm.sqlalchemy import Sessions
+from streamfw.unit_of_work.conflicts import is_conflict
 from streamfw_mysql import caller_transaction
 from streamfw_mysql.session import has_snapshot_isolation
 from tests.helpers import eventually

@@ -9,7 +9,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from streamfw import App, subscriber
-from streamfw.app import pausing
+from streamfw.administration import pausing
 from streamfw.errors import BrokerRefused, StreamError
 from streamfw.integrations.sync import SyncApp
 from streamfw_mysql import MySqlBroker

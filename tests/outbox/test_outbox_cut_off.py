@@ -7,7 +7,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.broker import Health
-from streamfw.engine.runtime import reachability
+from streamfw.engine.health import reachability
 from streamfw.errors import Unavailable, Unroutable
 from streamfw.outbox import Outbox, relay
 from tests.helpers import eventually

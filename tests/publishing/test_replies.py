@@ -13,8 +13,8 @@ from streamfw.broker import REPLY_PREFIX, Broker
 from streamfw.errors import DecodeError, NotRunning, ReplyTimeout, Unroutable, Unsupported
 from streamfw.memory.broker import MemoryBroker
 from streamfw.message import new_message_id
-from streamfw.testing.synthetic import PositionalBroker
 from streamfw_postgres import PostgresBroker
+from tests.conformance.synthetic import PositionalBroker
 from tests.helpers import PATIENCE, eventually, reply_inboxes_of
 from tests.services.postgres import Postgres
 

@@ -32,8 +32,8 @@ from streamfw import (
     subscriber,
 )
 from streamfw.app import build_cache, handler_lookup
+from streamfw.brokerkit.shared.options import Shared
 from streamfw.codec import MsgpackCodec, RawCodec
-from streamfw.features.shared.options import Shared
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Finished, Jobs
 from streamfw.testing import SyncTestApp, TestApp

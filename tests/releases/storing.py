@@ -217,8 +217,12 @@ async def slots(store, url, dsn, name):
 async def epochs(store, url, store_url, name):
     """Groups of Kafka read five records, and after the upgrade three more. A name says where the epoch is."""
     from streamfw import Shared
-    from streamfw.features.shared import replica
     from streamfw_kafka import Topic
+
+    try:
+        from streamfw.features.shared import replica  # its place until 0.10
+    except ImportError:
+        from streamfw.brokerkit.shared import replica
 
     async def read(source, group):
         numbers = []

@@ -191,7 +191,10 @@ async def held(store, url):
 
 async def pauses(store, url):
     """Two groups are paused: one of the database itself, and one of a broker that cannot keep pauses."""
-    from streamfw.app.pausing import pause_groups, pause_of, resume_groups
+    try:
+        from streamfw.app.pausing import pause_groups, pause_of, resume_groups  # their place until 0.10
+    except ImportError:
+        from streamfw.administration.pausing import pause_groups, pause_of, resume_groups
 
     handled = []
 

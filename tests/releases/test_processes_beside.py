@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from streamfw import App, subscriber
-from streamfw.observe.stored_reports import read_stored_reports
+from streamfw.administration.stored_reports import read_stored_reports
 from tests.helpers import eventually
 from tests.unit.jobs.kit import store_url
 

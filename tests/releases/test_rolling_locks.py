@@ -5,9 +5,9 @@ import json
 import msgspec
 import pytest
 
-from streamfw.observe.depths import Depth
+from streamfw.administration.depths import Depth
+from streamfw.administration.findings import finding_of
 from streamfw.observe.diagnosis import Diagnosis
-from streamfw.observe.findings import finding_of
 from tests.django.conftest import make_project  # noqa: F401, a fixture
 from tests.django.test_task_options import with_options
 from tests.helpers import eventually_blocking
@@ -26,7 +26,10 @@ TASKS = {"default": TASKS["default"]}
 TASKS["default"]["OPTIONS"]["tasks"] = {"shop.tasks.work": {"lock": True}}
 """
 SHORT_LEASES = """
-from streamfw.features.limits import reservations
+try:
+    from streamfw.features.limits import reservations  # its place until 0.10
+except ImportError:
+    from streamfw.engine.limits import reservations
 
 reservations.LEASE = 3
 STREAMFW = {"brokers": {"default": {"url": "django://", "lease": 3}}}

@@ -2,9 +2,9 @@
 
 import pytest
 
+from streamfw.brokerkit.shared.reader import SharedReader
 from streamfw.contracts.logs import Removed
 from streamfw.errors import BrokerError
-from streamfw.features.shared.reader import SharedReader
 from streamfw.features.sqs.contracts import Definition
 from streamfw.message import Outgoing
 from streamfw_postgres import Log, PostgresBroker

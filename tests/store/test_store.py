@@ -17,8 +17,8 @@ from typer.testing import CliRunner
 from streamfw import App, Backoff, Batch, Limit, Message, Publisher, Shared, SyncPublisher, every, subscriber
 from streamfw.broker import Delivery, Subscription
 from streamfw.cli.commands import make_program
+from streamfw.engine.limits import reservations
 from streamfw.errors import Duplicate, Rejected, Unsupported
-from streamfw.features.limits import reservations
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
 from streamfw.orm.sqlalchemy import Sessions

@@ -6,8 +6,8 @@ import pytest
 from sqlalchemy import text
 
 from streamfw import App, current_connection, outside_transaction
-from streamfw.brokerkit.connection_locks import refuse_connection_lock
 from streamfw.errors import BrokerRefused
+from streamfw.unit_of_work.connection_locks import refuse_connection_lock
 
 from .sites import KINDS
 from .test_joined_sessions import maker, on, refusal, sales, sell  # noqa: F401

@@ -19,9 +19,9 @@ from sqlalchemy.orm import (
 )
 
 from streamfw import Ack, App, Message, SharedCommit
-from streamfw.brokerkit.store.callers import maybe_await
 from streamfw.errors import BrokerRefused
 from streamfw.unit_of_work import after_commit
+from streamfw.unit_of_work.callers import maybe_await
 from tests.helpers import eventually
 
 from .test_joined_sessions import app_of, maker, on, sales  # noqa: F401

@@ -21,7 +21,7 @@ _BACK_ENDS = ("kafka", "mysql", "nats", "postgres", "rabbit", "redis", "sqlite")
 PACKAGES = ("streamfw", *(f"streamfw_{name}" for name in _BACK_ENDS))
 
 ENGINE = ("streamfw.engine", "streamfw.app")
-PRODUCTS = ("streamfw.features.shared", "streamfw.features.sqs", "streamfw.memory", "streamfw.debezium")
+PRODUCTS = ("streamfw.brokerkit.shared", "streamfw.features.sqs", "streamfw.memory", "streamfw.debezium")
 
 # Who must not import what, beyond the layers; each name stands for everything below it. Type-only imports count.
 FORBIDDEN = {

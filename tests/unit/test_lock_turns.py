@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from streamfw.brokerkit.local_rates import MemoryRates
 from streamfw.contracts.limits import NamedLimit
-from streamfw.features.limits import locks, reservations
-from streamfw.features.limits.gate import Gate
-from streamfw.features.limits.limiter import Limiter
-from streamfw.features.limits.local_rates import MemoryRates
+from streamfw.engine.limits import locks, reservations
+from streamfw.engine.limits.gate import Gate
+from streamfw.engine.limits.limiter import Limiter
 from tests.helpers import eventually
 
 MESSAGE = SimpleNamespace(key="k")

@@ -34,9 +34,9 @@ from streamfw import (
 )
 from streamfw.asyncapi import document_of
 from streamfw.contracts.supervisor import supervisor_of
+from streamfw.engine.limits.quota_member import QuotaMember
+from streamfw.engine.limits.worker_quota import WorkerQuota
 from streamfw.errors import BrokerRefused, BrokerUnavailable, NotRunning
-from streamfw.features.limits.quota_member import QuotaMember
-from streamfw.features.limits.worker_quota import WorkerQuota
 from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs
 from streamfw.observe.http.activity import activity_of

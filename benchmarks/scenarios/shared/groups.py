@@ -16,8 +16,8 @@ from benchmarks.harness import Sample, Window
 from benchmarks.harness.loops import run
 from streamfw import App, Outgoing, Shared, subscriber
 from streamfw.broker import Connection
+from streamfw.brokerkit.shared.reader import SharedReader
 from streamfw.contracts.store.journals import JournalStore
-from streamfw.features.shared.reader import SharedReader
 from streamfw.message import new_message_id
 from streamfw_postgres import Log, PostgresBroker
 from streamfw_postgres.connection import PostgresConnection

@@ -6,9 +6,9 @@ waits in the process and its row stays claimed. Then `TableSource.note_attempt` 
 
 from __future__ import annotations
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError
+from streamfw.errors.trouble import Trouble
 
 from .rows import LeasedDelivery, LeaseTable, RowId
 

@@ -13,8 +13,8 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
+from streamfw.errors.trouble import Trouble
 
 from .term import RENEW_AFTER, renewal_retry_delay
 

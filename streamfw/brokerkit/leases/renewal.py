@@ -27,9 +27,9 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from streamfw.broker import PumpControl
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import StepResult, Supervisor
 from streamfw.errors import BrokerError
+from streamfw.errors.trouble import Trouble
 
 from .heartbeat import keep_renewing
 from .rows import Claim, LeasedDelivery, LeaseStatements, OpenRows, RowId

@@ -18,9 +18,9 @@ from typing import Final
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.suspects import crashes_in_groups
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.limits import RateClaim, RateStore
 from streamfw.errors import BrokerError
+from streamfw.errors.trouble import Trouble
 
 from .rows import TableRow
 

@@ -17,13 +17,13 @@ from typing import Any, Final
 import msgspec
 
 from streamfw.brokerkit import header_column
-from streamfw.brokerkit.option_errors import near
 from streamfw.brokerkit.publish_sends import KEEP_SECONDS, send_from
 from streamfw.codec import JsonCodec, pydantic_bodies
 from streamfw.codec.frozen_time import decode_date
 from streamfw.codec.row_types import json_value
 from streamfw.contracts.store.marks import MarkId
 from streamfw.errors import Rejected
+from streamfw.errors.option_errors import near
 from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, SEND_HEADER, STAMP_HEADER, TOMBSTONE, Outgoing
 from streamfw.util.lazy_text import translate_lazy_text
 

@@ -21,10 +21,10 @@ from typing import Final, TypeAlias
 import msgspec
 
 from streamfw.broker import REPLY_PREFIX, Subscription
-from streamfw.brokerkit.option_errors import refuse
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX
 from streamfw.contracts.optional import Contract
 from streamfw.errors import PublishError
+from streamfw.errors.option_errors import refuse
 from streamfw.message import ON_DEAD_LETTER, Outgoing
 
 from .options import QueueTable

@@ -13,8 +13,8 @@ from logging import Logger
 from typing import Final, NamedTuple, TypeAlias
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.option_errors import near
 from streamfw.errors import BrokerRefused
+from streamfw.errors.option_errors import near
 
 from .decoding import RowBodyDecoder
 from .facts import ColumnFacts, TableFacts

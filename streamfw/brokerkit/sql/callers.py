@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 from typing import Any, Final
 
-from streamfw.brokerkit.store.caller_unit import CallerUnit, CommitProbe
-from streamfw.brokerkit.store.callers import Drivers, caller_connections, wrong_database_error
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.message import Outgoing
+from streamfw.unit_of_work.caller_unit import CallerUnit, CommitProbe
+from streamfw.unit_of_work.callers import Drivers, caller_connections, wrong_database_error
 
 from .connection import SqlConnection
 

@@ -45,7 +45,7 @@ class UniqueWindows:
 
 
 class SqlWindows:
-    """The windows of an `SqlConnection` that is a store; see `streamfw.discarding.delayed_messages`."""
+    """The windows of an `SqlConnection` that is a store; see `streamfw.administration.delayed_messages`."""
 
     database: Database
 

@@ -20,8 +20,8 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.component import Component
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import StreamError
-from streamfw.features.scheduling.scheduler import Scheduler
 from streamfw.inbox.inbox import inbox_warnings
+from streamfw.jobs.schedules.scheduler import Scheduler
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.schedule import Schedule
 

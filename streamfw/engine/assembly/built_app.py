@@ -28,7 +28,7 @@ from streamfw.engine.publishing.sync_publisher import SyncPublisher
 from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.engine.runtime.pump_plan import PumpCounters, PumpPlan
 from streamfw.errors import ConfigError, StreamError
-from streamfw.features.scheduling.scheduler import ScheduleEntry
+from streamfw.jobs.schedules.scheduler import ScheduleEntry
 from streamfw.observe.metrics import Histogram
 from streamfw.observe.tracing import Observation
 from streamfw.outbox.outbox import Forward, Outbox

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from streamfw.brokerkit.option_errors import describe_unknown_broker
 from streamfw.errors import BuildError, ConfigError, StreamError, text_with_location
+from streamfw.errors.option_errors import describe_unknown_broker
 from streamfw.util.functions import location_of
 from streamfw.util.suggestions import near
 from streamfw.vocabulary.declaration import Declaration

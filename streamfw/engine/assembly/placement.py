@@ -16,8 +16,6 @@ from collections.abc import Callable, Iterator, Mapping
 from numbers import Real
 from typing import Any
 
-from streamfw.brokerkit.private.django import under_django_tests
-from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.codec import Codec
 from streamfw.config.settings import Settings
 from streamfw.engine.publishing.publisher import Publisher
@@ -27,6 +25,8 @@ from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.engine.runtime.offload.target import Target
 from streamfw.message import Message
 from streamfw.orm.base import run_on_loan
+from streamfw.private.django import under_django_tests
+from streamfw.unit_of_work.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.util.functions import RunLocation, is_async, run_location_of
 from streamfw.util.remedies import seconds_remedy
 from streamfw.util.signatures import signature_of

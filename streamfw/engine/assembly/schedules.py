@@ -12,11 +12,11 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.store.store_name import SET_STORE_HINT
 from streamfw.codec import JsonCodec
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.engine.assembly.selection import short_name
-from streamfw.features.scheduling.scheduler import ScheduleEntry
+from streamfw.jobs.schedules.scheduler import ScheduleEntry
+from streamfw.unit_of_work.store_name import SET_STORE_HINT
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.schedule import Schedule
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections import deque
 
-from streamfw.brokerkit.signal import Signal
 from streamfw.message import Message
+from streamfw.util.signal import Signal
 
 
 class ListenerBuffer:

@@ -22,11 +22,11 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import Final
 
 from streamfw.broker import Delivery, Health, Settlement, Source
-from streamfw.brokerkit.backoff import backoff
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor, sleep_or_wake
-from streamfw.engine.runtime.owner_health import owner_health
+from streamfw.engine.health.owner_health import owner_health
 from streamfw.errors import BrokerError, BrokerUnavailable, NotRunning
 from streamfw.outcome import ACK
+from streamfw.util.backoff import backoff
 from streamfw.util.quantities import counted
 
 from .buffer import ListenerBuffer

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from streamfw.broker import Connection, UnitOfWork
-from streamfw.brokerkit.store.store_name import SET_STORE_HINT
 from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import Unsupported
 from streamfw.outbox.outbox_unit import OutboxUnit
+from streamfw.unit_of_work.store_name import SET_STORE_HINT
 
 from .destination import Destination
 from .targets import TargetChooser

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.store.callers import connection_of_cursor, is_blocking_orm
 from streamfw.contracts.store.transactions import CallerTransactions
+from streamfw.unit_of_work.callers import connection_of_cursor, is_blocking_orm
 
 
 class LoopNeed:

@@ -23,7 +23,7 @@ from uuid import UUID
 from streamfw.broker import Connection, UnitOfWork
 from streamfw.codec import Codec
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.engine.runtime.reachability import Reachability
+from streamfw.engine.health.reachability import Reachability
 from streamfw.errors import Duplicate, PublishError, Rejected, Unavailable, Unsupported
 from streamfw.errors.publishes import error_of_many
 from streamfw.jobs.sender import JobSender

@@ -26,9 +26,9 @@ from streamfw.contracts.administration import Administration
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.solo import Solo
 from streamfw.contracts.worker_state import CURRENT_WORKER, OpenRequest
+from streamfw.engine.health.reachability import Reachability
 from streamfw.engine.runtime.pump import Pump
 from streamfw.engine.runtime.pump_plan import PumpPlan
-from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import ArgumentError, BrokerError, NotRunning, Rejected, ReplyTimeout, Unroutable, Unsupported
 from streamfw.message import (
     CORRELATION_ID,

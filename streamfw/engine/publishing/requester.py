@@ -14,7 +14,7 @@ from streamfw.codec import Codec, decoded
 from streamfw.codec.double_encoding import double_encoding_hint
 from streamfw.codec.pydantic_bodies import describe_decode_error
 from streamfw.contracts.worker_state import CURRENT_WORKER
-from streamfw.engine.runtime.reachability import Reachability
+from streamfw.engine.health.reachability import Reachability
 from streamfw.errors import CodecUnavailable, DecodeError, ReplyTimeout
 from streamfw.errors.message_errors import with_log_text
 from streamfw.message import CORRELATION_ID, Headers, Outgoing, new_message_id

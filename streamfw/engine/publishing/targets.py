@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
 from streamfw.broker import Connection, UnitOfWork
-from streamfw.engine.runtime.reachability import Reachability
+from streamfw.engine.health.reachability import Reachability
 from streamfw.errors import BrokerUnavailable, PublishError, Rejected, Unavailable
 from streamfw.errors.missing_url import MissingUrl
 from streamfw.message import Outgoing

@@ -24,8 +24,8 @@ from typing import cast
 
 from streamfw.broker import Connection
 from streamfw.contracts.worker_state import CURRENT_WORKER
-from streamfw.engine.runtime.publish_blockages import Blockages
-from streamfw.engine.runtime.reachability import Reachability
+from streamfw.engine.health.publish_blockages import Blockages
+from streamfw.engine.health.reachability import Reachability
 from streamfw.errors import OutcomeUnknown, PublishError, Rejected, Unavailable
 from streamfw.message import TOMBSTONE, Headers, HeaderValues, Outgoing
 from streamfw.unit_of_work import CURRENT_UNIT

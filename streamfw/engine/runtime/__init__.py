@@ -23,11 +23,9 @@ Start with `pump`. A delivery takes five steps:
 Beside these steps:
 
 - The stop: `Pump.drain` lists its steps, and `worker_drain` says what it does to a running handler.
-- State of a pump: `pump_plan` (its settings and counters), `pump_lifecycle` (its phase) and `troubles` (its current
-  problems, which health reports).
+- State of a pump: `pump_plan` (its settings and counters) and `pump_lifecycle` (its phase).
 - Control by the source: `pump_controller`, which pauses the workers by `worker_pauses`, and cancels their handlers by
   `key_handover`.
-- Health of one pump: `pump_diagnosis` reads `failure_streak`, `blocked_messages` (with `publish_blockages`),
-  `known_retries`, `stall_evidence` and `owner_health`. `unstarted_messages` measures what waits in the process.
-- The whole app: `stall_monitor`, `loop_watchdog`, `late_brokers`, `reachability` and `running_components`.
+- Health: `pump_diagnosis` reads the records of `streamfw.engine.health`. `unstarted_messages` measures what waits in
+  the process, and `worker_demand` whether more workers would help.
 """

@@ -26,13 +26,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from streamfw.broker import Delivery
-from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.suspects import ALONE, POLL_SECONDS, SURVIVED, Isolator, bury, is_suspect, mark, must_bury
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.store.crashes import CrashRecord, CrashStore
 from streamfw.contracts.supervisor import Supervisor, sleep_or_wake
 from streamfw.errors import BrokerError
+from streamfw.errors.trouble import Trouble
 from streamfw.outcome import ACK
+from streamfw.util.signal import Signal
 
 from .crash_records import RENEWAL_SECONDS, CrashRecords, note_name
 from .pump_lifecycle import Lifecycle

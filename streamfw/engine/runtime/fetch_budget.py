@@ -20,15 +20,15 @@ import math
 from collections.abc import Callable
 from typing import Final, Literal, TypeAlias
 
-from streamfw.brokerkit.signal import Signal
+from streamfw.engine.health.troubles import STARTING_HANDLERS, Troubles
 from streamfw.observe.logs import SubscriberLog
+from streamfw.util.signal import Signal
 
 from .prefetch_size import PrefetchSize
 from .pump_plan import PumpCounters, PumpPlan
 from .ready_queue import ReadyQueue
 from .retry_queue import RetryQueue
 from .settler import Settler
-from .troubles import STARTING_HANDLERS, Troubles
 
 WARNING_INTERVAL: Final = 60.0  # seconds between two warnings about waiting messages
 MIN_FREE_SHARE: Final = 0.25  # the share of the capacity that must be free for a fetch while a settlement runs

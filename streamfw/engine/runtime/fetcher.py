@@ -19,9 +19,9 @@ import math
 from collections.abc import Sequence
 
 from streamfw.broker import Delivery
-from streamfw.brokerkit.backoff import backoff
-from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerClosed, BrokerError
+from streamfw.util.backoff import backoff
+from streamfw.util.signal import Signal
 from streamfw.vocabulary.sizes import whole_size
 
 from .crash_guard import CrashGuard

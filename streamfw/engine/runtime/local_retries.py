@@ -18,10 +18,10 @@ from collections.abc import Callable
 from typing import Final
 
 from streamfw.broker import Delivery
+from streamfw.engine.health.known_retries import KnownRetries
 from streamfw.observe.logs import SubscriberLog
 
 from .fetch_budget import FetchBudget
-from .known_retries import KnownRetries
 from .pump_lifecycle import Lifecycle
 from .pump_plan import PumpPlan
 from .ready_queue import ReadyQueue

@@ -24,18 +24,18 @@ import math
 import random
 
 from streamfw.broker import Delivery
-from streamfw.features.limits.limiter import Limiter
+from streamfw.engine.health.known_retries import KnownRetries
+from streamfw.engine.health.troubles import STARTING_HANDLERS, Troubles
+from streamfw.engine.limits.limiter import Limiter
 from streamfw.outcome import RELEASE, SETTLED, DeadLetter, Drop, NotBegun, NotYet, Outcome, Reject, Release, Retry
 from streamfw.outcome.postponed import Postponed
 
 from .fetch_budget import FetchBudget
 from .key_lanes import Lanes, LaneUse
-from .known_retries import KnownRetries
 from .local_retries import LocalRetries
 from .pump_lifecycle import Lifecycle
 from .pump_plan import PumpCounters, PumpPlan
 from .settler import Settler
-from .troubles import STARTING_HANDLERS, Troubles
 
 RERUN_DELAY_RANGE = (0.05, 0.5)  # seconds before a message without an outcome runs again
 NOT_BEGUN_DELAY_RANGE = (0.5, 1.5)  # seconds before the next transaction, after one could not be opened

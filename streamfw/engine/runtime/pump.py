@@ -24,6 +24,7 @@ from streamfw.broker import Connection, Health, Source
 from streamfw.contracts.solo import Solo
 from streamfw.contracts.store.crashes import CrashStore
 from streamfw.contracts.supervisor import supervisor_of
+from streamfw.engine.health.stall_evidence import StallEvidence
 from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.logs import SubscriberLog
 from streamfw.util.quantities import counted
@@ -38,7 +39,6 @@ from .pump_diagnosis import PumpDiagnoser
 from .pump_lifecycle import Lifecycle, PumpPhase
 from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
-from .stall_evidence import StallEvidence
 from .unstarted_messages import UnstartedMessages
 from .worker_pauses import WorkerPauses
 

@@ -22,6 +22,9 @@ from msgspec.structs import replace
 
 from streamfw.broker import Health
 from streamfw.contracts.worker_state import WorkerState
+from streamfw.engine.health.known_retries import MAX_KNOWN_RETRIES
+from streamfw.engine.health.owner_health import owner_health
+from streamfw.engine.health.stall_evidence import StallEvidence
 from streamfw.observe.diagnosis import (
     SLOW_CLAUSE_START,
     Diagnosis,
@@ -35,13 +38,10 @@ from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, counted
 
 from .fetcher import Fetcher
-from .known_retries import MAX_KNOWN_RETRIES
-from .owner_health import owner_health
 from .pump_controller import PumpController
 from .pump_lifecycle import Lifecycle
 from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
-from .stall_evidence import StallEvidence
 
 SLOW_HANDLER_SECONDS = 1.0  # seconds after which a handler is worth naming
 FULL_AFTER_SECONDS = 5.0  # seconds without a fetch, until messages that wait for a limit count as blocking the others

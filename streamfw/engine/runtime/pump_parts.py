@@ -19,12 +19,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 
+from streamfw.engine.health.known_retries import KnownRetries
+from streamfw.engine.health.troubles import STARTING_HANDLERS, Troubles
 from streamfw.errors import SettleError
 from streamfw.observe.logs import SubscriberLog
 
 from .fetch_budget import FetchBudget
 from .key_lanes import Lanes
-from .known_retries import KnownRetries
 from .local_retries import LocalRetries
 from .outcome_dispatcher import OutcomeDispatcher
 from .pump_lifecycle import Lifecycle
@@ -33,7 +34,6 @@ from .ready_queue import ReadyQueue
 from .retry_queue import RetryQueue
 from .settler import Settler
 from .start_checks import StartChecks
-from .troubles import STARTING_HANDLERS, Troubles
 from .worker_drain import WorkerDrain
 from .worker_pool import PoolCallbacks, WorkerPool
 from .worker_pool_batches import BatchWorkerPool

@@ -14,14 +14,14 @@ from typing import Protocol, TypeAlias
 import msgspec
 
 from streamfw.broker import Capabilities, Delivery, Settlement, Subscription
-from streamfw.features.limits.limiter import Limiter
+from streamfw.engine.health.failure_streak import FailureStreak
+from streamfw.engine.health.reachability import Reachability
+from streamfw.engine.limits.limiter import Limiter
 from streamfw.outcome import DeadLetter, Drop, Outcome
 from streamfw.outcome.policy import Policy
 from streamfw.vocabulary.declaration import Batch
 from streamfw.vocabulary.middleware import Call
 
-from .failure_streak import FailureStreak
-from .reachability import Reachability
 from .superseded_runs import SupersededRuns
 
 __all__ = ["CommitSharing", "FetchObserver", "OutcomeRecorder", "PumpCounters", "PumpPlan"]

@@ -26,9 +26,9 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 
 from streamfw.broker import Delivery
-from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.worker_state import WorkerState
-from streamfw.features.limits.quota_member import QuotaMember
+from streamfw.engine.limits.quota_member import QuotaMember
+from streamfw.util.signal import Signal
 
 from .key_lanes import Lanes
 

@@ -32,15 +32,15 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence, Sized
 
 from streamfw.broker import Delivery, Settlement, Source
-from streamfw.brokerkit.backoff import backoff
-from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.supervisor import Supervisor
+from streamfw.engine.health.reachability import Reachability
 from streamfw.errors import Blocked, BrokerError, PublishError, Rejected, SettleBlocked, SettleError, Unroutable
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Outcome
+from streamfw.util.backoff import backoff
 from streamfw.util.printable import one_line
+from streamfw.util.signal import Signal
 
 from .pump_plan import OutcomeRecorder
-from .reachability import Reachability
 
 LINGER_FACTOR = 8.0  # times the duration of the last settlement
 MAX_LINGER_SECONDS = 0.02

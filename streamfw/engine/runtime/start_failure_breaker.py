@@ -26,13 +26,13 @@ import math
 from collections.abc import Callable
 from typing import Protocol, runtime_checkable
 
+from streamfw.engine.health.troubles import STARTING_HANDLERS
 from streamfw.errors import CodecUnavailable
 from streamfw.observe.logs import SubscriberLog
 
 from .pump_lifecycle import Lifecycle
 from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
-from .troubles import STARTING_HANDLERS
 
 TRIP_AFTER_SECONDS = 10.0
 COOLDOWN_SECONDS = 3.0  # seconds between the release and the next probe

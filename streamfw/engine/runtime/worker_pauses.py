@@ -22,7 +22,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from streamfw.broker import Delivery, Waiting
-from streamfw.brokerkit.signal import Signal
+from streamfw.util.signal import Signal
 
 from .key_handover import Handover
 from .pump_parts import PumpParts

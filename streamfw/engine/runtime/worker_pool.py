@@ -37,13 +37,13 @@ from typing import Any
 import msgspec
 
 from streamfw.broker import Delivery, Settlement
-from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
 from streamfw.errors.fatal_errors import ends_app
 from streamfw.message import NO_HEADERS
 from streamfw.observe.handler_logs import label_records
 from streamfw.outcome import ACK, RELEASE, SETTLED, Outcome
 from streamfw.outcome.reading import DELIBERATE
+from streamfw.util.signal import Signal
 
 from .child_crashes import ChildCrashes
 from .handler_timeouts import HandlerTimeouts

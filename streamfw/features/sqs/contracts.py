@@ -15,8 +15,8 @@ from typing import Final, Literal, Protocol
 
 import msgspec
 
+from streamfw.brokerkit.shared.reader import SharedReader
 from streamfw.contracts.optional import Contract
-from streamfw.features.shared.reader import SharedReader
 from streamfw.message import Outgoing
 
 from .budget import Budget

@@ -16,9 +16,9 @@ from typing import Final, TypeAlias
 import msgspec
 from starlette.types import Receive, Scope, Send
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.logs import Removed
 from streamfw.errors import BrokerClosed, StreamError
+from streamfw.errors.trouble import Trouble
 from streamfw.message import new_message_id
 
 from . import management, receiving, redrive, sending, shapes

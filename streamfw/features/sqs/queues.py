@@ -21,8 +21,8 @@ import msgspec
 
 from streamfw.broker import QueueStatus
 from streamfw.brokerkit.combining import Combined
+from streamfw.brokerkit.shared.reader import SharedReader
 from streamfw.contracts.logs import Removed
-from streamfw.features.shared.reader import SharedReader
 
 from .attributes import is_queue_name
 from .budget import Budget

@@ -12,7 +12,7 @@ from hmac import compare_digest
 from struct import Struct
 from typing import Final
 
-from streamfw.features.shared.reader import Receipt
+from streamfw.brokerkit.shared.reader import Receipt
 
 from .errors import SqsError, missing_parameter, quote_value
 

@@ -16,8 +16,8 @@ import asyncio
 from collections.abc import Awaitable, Collection, Sequence
 from functools import partial
 
+from streamfw.brokerkit.shared.reader import Receipt
 from streamfw.contracts.logs import SharedDelivery
-from streamfw.features.shared.reader import Receipt
 
 from . import contents
 from .attributes import MAX_VISIBILITY_SECONDS

@@ -27,10 +27,10 @@ from typing import Final
 
 import msgspec
 
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.logs import SharedDelivery
 from streamfw.contracts.supervisor import DONE, StepResult, Supervisor
 from streamfw.errors import BrokerError, Rejected
+from streamfw.errors.trouble import Trouble
 from streamfw.message import Outgoing, new_message_id
 
 from .attributes import is_queue_name, queue_name_in_arn

@@ -27,10 +27,10 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from streamfw.broker import Broker
 from streamfw.brokerkit.combining import Combined
-from streamfw.brokerkit.private.other_libraries import UVICORN
-from streamfw.brokerkit.trouble import Trouble
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, CommandError
+from streamfw.errors.trouble import Trouble
+from streamfw.private.other_libraries import UVICORN
 
 from .contracts import SqsStore
 from .endpoint import Endpoint

@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterator
 from django.core import checks
 from django.db import connections
 
-from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.config.brokers import is_django
 from streamfw.errors import ConfigError
+from streamfw.private.django import under_django_tests
 from streamfw.util.django_setup import has_tasks
 
 from .configured_brokers import ConfiguredBroker, configured_brokers

@@ -27,9 +27,9 @@ from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError
 
 from streamfw.app import stuck_tasks
-from streamfw.brokerkit.private.django import CONNECTIONS
 from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.engine.runtime.offload.call_wrapper import wrap_calls
+from streamfw.private.django import CONNECTIONS
 
 from .stuck_tasks import StuckTasks
 

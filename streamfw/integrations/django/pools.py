@@ -12,11 +12,11 @@ from collections.abc import Iterator, Mapping
 from django.core import checks
 from django.db import connections
 
-from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.assembly.placement import actual_place
 from streamfw.errors import StreamError
+from streamfw.private.django import under_django_tests
 from streamfw.util.django_setup import has_tasks
 from streamfw.util.functions import name_of
 

@@ -22,8 +22,8 @@ from urllib.parse import unquote
 
 from django.conf import settings
 
-from streamfw.brokerkit.private.django import running_test_class
 from streamfw.errors import ConfigError
+from streamfw.private.django import running_test_class
 
 from .urls import DatabaseSettings, address_of_database
 

@@ -23,7 +23,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from streamfw.app.stuck_tasks import TASK_HANDLERS
 from streamfw.broker import Delivery
-from streamfw.brokerkit.private.django import under_django_tests
+from streamfw.private.django import under_django_tests
 from streamfw.util.django_setup import task_aliases
 
 logger = logging.getLogger("streamfw")

@@ -21,10 +21,10 @@ from django.core.management.base import CommandError
 from django.db import connections, router
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.config.brokers import is_django
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import BrokerError, ConfigError
+from streamfw.private.django import under_django_tests
 from streamfw.util.sync_bridge import await_with_loop, run_in_this_thread
 
 from .configured_brokers import ConfiguredBroker, configured_brokers

@@ -13,9 +13,9 @@ from contextlib import contextmanager
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from streamfw.brokerkit.private.django import WRITE_LOCKS, in_test_case, under_django_tests
 from streamfw.config.brokers import is_django
 from streamfw.contracts.worker_state import CURRENT_WORKER
+from streamfw.private.django import WRITE_LOCKS, in_test_case, under_django_tests
 from streamfw.util import handler_process
 
 from .configured_brokers import configured_brokers

@@ -9,7 +9,7 @@ import pytest
 
 from streamfw.broker import Broker
 from streamfw.contracts.store.schedules import ScheduleStore
-from streamfw.features.scheduling import every
+from streamfw.jobs.schedules import every
 
 from ._app_kit import AppKit
 

@@ -10,8 +10,8 @@ import pytest
 
 from streamfw import App, Batch, Limit, Message, Retry, subscriber
 from streamfw.broker import Capabilities
+from streamfw.engine.limits.limiter import Limiter
 from streamfw.errors import PartialFailure
-from streamfw.features.limits.limiter import Limiter
 
 from .broker import CountingBroker, GeneratedBroker
 from .combinations import EACH_PAIR, EACH_VALUE

@@ -30,7 +30,7 @@ from streamfw import (
     Template,
     UnitConnection,
 )
-from streamfw.app import pausing
+from streamfw.administration import pausing
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.contracts.store.pauses import PauseStore
 from streamfw.inbox import Inbox

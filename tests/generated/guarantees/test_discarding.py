@@ -7,8 +7,8 @@ import secrets
 import pytest
 
 from streamfw import App
+from streamfw.administration.job_records import JobRecords
 from streamfw.discarding import discard, purge
-from streamfw.discarding.job_records import JobRecords
 from streamfw.errors import Unsupported
 from streamfw.jobs.sender import JobSender
 from streamfw.message import ERROR

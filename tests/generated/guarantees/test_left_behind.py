@@ -12,9 +12,9 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, Shared, subscriber
+from streamfw.administration.depths import Place, read_left_behind
 from streamfw.broker import Subscription
 from streamfw.dashboard import watcher
-from streamfw.observe.depths import Place, read_left_behind
 from streamfw_kafka import Topic
 from streamfw_postgres import Log
 from tests.dashboard.kit import text_of, visiting
@@ -78,7 +78,7 @@ class Shop:
 @pytest.fixture
 def shop(cell_name, site, monkeypatch, caplog):
     monkeypatch.setattr(watcher, "COOLDOWN_FACTOR", 0)
-    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0.05)
+    monkeypatch.setattr("streamfw.administration.left_behind.TAKEN_WITHIN_SECONDS", 0.05)
     monkeypatch.setattr("streamfw.app.left_behind_search.SCAN_DELAYS", [0.2] * 3000)
     return Shop(cell_name, site, monkeypatch, caplog)
 
@@ -178,7 +178,7 @@ async def test_a_live_service_whose_claims_are_locks_is_no_alarm(shop, monkeypat
         begun.set()
         await asyncio.Event().wait()
 
-    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0)
+    monkeypatch.setattr("streamfw.administration.left_behind.TAKEN_WITHIN_SECONDS", 0)
     async with shop.app("billing", handler=bill).running() as billing:
         await billing.publish_many(shop.name, [1, 2])
         await begun.wait()

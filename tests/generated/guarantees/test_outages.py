@@ -8,7 +8,7 @@ import pytest
 
 from streamfw import App, Limit, subscriber
 from streamfw.brokerkit.leases.term import term_of
-from streamfw.features.limits import reservations
+from streamfw.engine.limits import reservations
 from streamfw.inbox import Inbox
 from tests.helpers import eventually
 from tests.store.store_kit import Bare

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from streamfw.app import pausing
+from streamfw.administration import pausing
 from tests.generated.combinations.ledger import MAIN_GROUP
 from tests.unit.kept_broker import runner
 

@@ -7,7 +7,8 @@ import pytest
 
 from streamfw import App, Backoff, Message, subscriber
 from streamfw.codec import JsonCodec
-from streamfw.engine.runtime import blocked_messages, fetcher, start_failure_breaker
+from streamfw.engine.health import blocked_messages
+from streamfw.engine.runtime import fetcher, start_failure_breaker
 from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.errors import Blocked, BrokerUnavailable, CodecUnavailable
 from streamfw_rabbit import RabbitQueue

@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, Limit, Retry, subscriber
-from streamfw.app import backlog_monitor, pausing
+from streamfw.administration import pausing
+from streamfw.app import backlog_monitor
 from streamfw.dashboard import watcher
 from streamfw.dashboard.process_watcher import ThisProcess
 from streamfw.message import DUE
@@ -80,7 +81,7 @@ def kafka(own_kafka):
 @pytest.fixture
 def shop(cell_name, site, monkeypatch):
     monkeypatch.setattr(watcher, "COOLDOWN_FACTOR", 0)
-    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0)
+    monkeypatch.setattr("streamfw.administration.left_behind.TAKEN_WITHIN_SECONDS", 0)
     return Shop(cell_name, site, monkeypatch)
 
 

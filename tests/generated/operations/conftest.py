@@ -27,8 +27,8 @@ def new_history(cell_name, site, request, monkeypatch):  # noqa: F811
     """Return a function that makes a history. All share the site, and each has its own names."""
     monkeypatch.setattr(backlog_monitor, "MIN_INTERVAL_SECONDS", 0.05)
     monkeypatch.setattr(backlog_monitor, "_COOLDOWN_FACTOR", 2)
-    monkeypatch.setattr("streamfw.app.pausing.PAUSE_POLL_SECONDS", 0.1)
-    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0)
+    monkeypatch.setattr("streamfw.administration.pausing.PAUSE_POLL_SECONDS", 0.1)
+    monkeypatch.setattr("streamfw.administration.left_behind.TAKEN_WITHIN_SECONDS", 0)
     monkeypatch.setattr("streamfw_postgres.consume.depth._INTERVAL_SECONDS", 0.1)
 
     async def on_postgres(statement):

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
-from streamfw.app.pausing import pause_groups, resume_groups
+from streamfw.administration.pausing import pause_groups, resume_groups
 from streamfw.contracts.administration import Pausing
 from streamfw.discarding import discard, purge
 from streamfw.errors import BrokerRefused, Duplicate, Rejected, Unsupported

@@ -7,14 +7,14 @@ from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
 from streamfw import App, DeadLetter, Limit, Message, Retry
-from streamfw.app.pausing import pause_database_of
+from streamfw.administration.depths import Place
+from streamfw.administration.pausing import pause_database_of
+from streamfw.administration.stored_reports import merge_reports
 from streamfw.app.places import set_declarations
 from streamfw.brokerkit.pauses import pause_of
 from streamfw.cli.status import _for_json, _read_queue_facts
 from streamfw.dashboard.process_watcher import ThisProcess
 from streamfw.jobs import Finished, Jobs
-from streamfw.observe.depths import Place
-from streamfw.observe.stored_reports import merge_reports
 from tests.generated.guarantees.forms import FORMS
 from tests.generated.guarantees.service import BESIDE, broker_beside
 from tests.services._kafka_admin import delete_topics

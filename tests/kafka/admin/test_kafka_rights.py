@@ -15,10 +15,10 @@ from aiokafka.protocol.admin import CreateAclsRequest_v1, DescribeAclsRequest_v1
 from aiokafka.protocol.api import Request
 
 from streamfw import Retry, subscriber
+from streamfw.administration.removal_context import RemovalContext
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import Removal
 from streamfw.contracts.logs import ONLY_FOR
-from streamfw.discarding.removal_context import RemovalContext
 from streamfw.errors import BrokerRefused, NotPutBack
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.admin.group_status import SELECTIVE_WORD

@@ -11,10 +11,10 @@ from aiokafka import AIOKafkaProducer, TopicPartition
 
 from streamfw import App, DeadLetter, Retry, Shared, discarding, subscriber
 from streamfw.broker import Subscription
+from streamfw.brokerkit.shared.presence import PresenceReporter
+from streamfw.brokerkit.shared.reader import SharedReader
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerRefused, BrokerUnavailable
-from streamfw.features.shared.presence import PresenceReporter
-from streamfw.features.shared.reader import SharedReader
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.protocol.finished_offsets import finished_word
@@ -309,7 +309,7 @@ async def test_an_unreadable_partition_stops_no_other(site, monkeypatch):
             raise BrokerUnavailable("its node is away")
         return await fetch(self, address, size)
 
-    monkeypatch.setattr("streamfw.features.shared.reader.UNREADABLE_RETRY_SECONDS", 0.1)
+    monkeypatch.setattr("streamfw.brokerkit.shared.reader.UNREADABLE_RETRY_SECONDS", 0.1)
     async with site.reader(name) as reader:
         reader.log.forget()
         monkeypatch.setattr(chunk_cache.ChunkCache, "fetch", failing)

@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from streamfw import Limit
+from streamfw.engine.limits.limiter import Limiter
 from streamfw.errors import BrokerUnavailable
-from streamfw.features.limits.limiter import Limiter
 from streamfw_postgres import Queue
 from tests.helpers import eventually
 from tests.postgres.postgres_kit import bodies, fetch, kit

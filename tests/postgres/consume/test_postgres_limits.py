@@ -11,7 +11,7 @@ import pytest
 
 from streamfw import App, Limit, subscriber
 from streamfw.broker import Subscription
-from streamfw.features.limits.limiter import Limiter
+from streamfw.engine.limits.limiter import Limiter
 from streamfw_postgres import PostgresBroker, Queue
 from streamfw_postgres.consume.queue_source import QueueSource
 from streamfw_postgres.queue import Form

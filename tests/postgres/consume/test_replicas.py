@@ -334,8 +334,8 @@ async def test_processes_that_divide_the_keys_divide_the_polls_after_silent_comm
 
 async def shared_readers(service, monkeypatch, stands_by):
     """Return two processes of a group. The first has scanned last, and the second knows that."""
-    monkeypatch.setattr("streamfw.features.shared.scanner.STANDBY_SECONDS", stands_by)
-    monkeypatch.setattr("streamfw.features.shared.scanner._STEADY_SECONDS", 3600)
+    monkeypatch.setattr("streamfw.brokerkit.shared.scanner.STANDBY_SECONDS", stands_by)
+    monkeypatch.setattr("streamfw.brokerkit.shared.scanner._STEADY_SECONDS", 3600)
     for _ in range(2):
         one = Replica(service.url, [Shared(Log("q"))], 60, {})
         await service.stack.enter_async_context(one.app.running())

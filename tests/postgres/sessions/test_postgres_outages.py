@@ -221,7 +221,7 @@ async def test_a_publish_that_was_given_up_is_not_sent_later(on: Kit) -> None:
 
 @pytest.mark.slow
 async def test_health_says_that_publishing_fails(database: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streamfw.engine.runtime.reachability.UNHEALTHY_AFTER_SECONDS", 0.2)
+    monkeypatch.setattr("streamfw.engine.health.reachability.UNHEALTHY_AFTER_SECONDS", 0.2)
     app = App(brokers={"default": PostgresBroker(database.dsn, auto_migrate=True, command_timeout=3)})
     async with app.running():
         await app.publish("q", 1)

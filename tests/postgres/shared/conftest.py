@@ -2,7 +2,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from streamfw.features.shared.reader import SharedReader
+from streamfw.brokerkit.shared.reader import SharedReader
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_postgres import Log, PostgresBroker
 

@@ -7,11 +7,11 @@ import pytest
 
 from streamfw import App, Shared, subscriber
 from streamfw.broker import Settlement, Subscription
+from streamfw.brokerkit.shared import replica, snapshots
+from streamfw.brokerkit.shared.reader import SharedReader
+from streamfw.brokerkit.shared.requests import Renew, Trim
 from streamfw.contracts.logs import ONLY_FOR, Removed, only_for
 from streamfw.errors import BrokerRefused, BrokerUnavailable
-from streamfw.features.shared import replica, snapshots
-from streamfw.features.shared.reader import SharedReader
-from streamfw.features.shared.requests import Renew, Trim
 from streamfw.features.sqs.contracts import Definition
 from streamfw.message import Headers
 from streamfw.outcome import ACK

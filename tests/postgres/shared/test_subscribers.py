@@ -7,9 +7,9 @@ import pytest
 
 from streamfw import App, Message, Shared, discarding
 from streamfw.broker import Subscription
+from streamfw.brokerkit.shared.requests import SetAttempts
 from streamfw.brokerkit.suspects import ALONE
 from streamfw.errors import Unsupported
-from streamfw.features.shared.requests import SetAttempts
 from streamfw_postgres import Log
 from tests.helpers import eventually
 

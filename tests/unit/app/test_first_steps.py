@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from streamfw import App, Batch, subscriber
+from streamfw.administration.left_behind import takeover_advice
 from streamfw.broker import QueueStatus
 from streamfw.cli.app_loading import load_app
 from streamfw.cli.output import CommandError
@@ -17,8 +18,7 @@ from streamfw.config.brokers import make_broker
 from streamfw.config.reading import read
 from streamfw.errors import ConfigError, Unsupported
 from streamfw.memory import MemoryBroker
-from streamfw.observe.left_behind import takeover_advice
-from streamfw.testing.synthetic import PositionalBroker
+from tests.conformance.synthetic import PositionalBroker
 from tests.helpers import PATIENCE
 
 

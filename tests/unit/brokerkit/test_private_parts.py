@@ -15,9 +15,9 @@ from unittest import mock
 
 import pytest
 
-from streamfw.brokerkit.private import PrivateParts
-from streamfw.brokerkit.private.django import task_result_parts
 from streamfw.errors import BrokerRefused
+from streamfw.private import PrivateParts
+from streamfw.private.django import task_result_parts
 from tests.unit.test_imports import files
 
 # Private names of Python itself. `make newest` runs on each new version of it.
@@ -34,7 +34,7 @@ def places():
     return [
         name
         for name in files()
-        if name.startswith("streamfw.brokerkit.private.") or re.fullmatch(r"streamfw(_\w+|\.codec)\.private", name)
+        if name.startswith("streamfw.private.") or re.fullmatch(r"streamfw(_\w+|\.codec)\.private", name)
     ]
 
 
@@ -304,7 +304,7 @@ def test_an_app_on_a_library_without_a_name(tmp_path, library, name, program, en
 
 
 @pytest.mark.slow
-def test_only_mysql_needs_the_names_of_streamed_results(tmp_path):
+def test_sqlite_needs_no_names_of_streamed_results(tmp_path):
     renamed(tmp_path, "sqlalchemy", "_is_server_side")
     assert run(tmp_path, JOINED.format(url=SQLITE)) == (0, "it has joined\n")
 
@@ -324,7 +324,7 @@ def test_each_name_is_missed_in_a_copy_without_it(tmp_path):
                 tried.add((owner, name))
                 renamed(tmp_path, package, re.sub(r"^_[A-Z]\w+?(?=__)", "", name))
                 look = f"print(PrivateParts('library', '1', '', { ({owner: name})!r}).problem)"
-                _, output = run(tmp_path, f"from streamfw.brokerkit.private import PrivateParts; {look}")
+                _, output = run(tmp_path, f"from streamfw.private import PrivateParts; {look}")
                 shutil.rmtree(tmp_path / package)
                 if " lacks " not in output:
                     unnoticed.append(f"{owner} {name}: {output[-200:]}")

@@ -28,7 +28,7 @@ run = runner()
 @pytest.fixture(autouse=True)
 def secret_url(tmp_path, monkeypatch):
     """The URL of a broker that can be reached only with its password."""
-    monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN_SECONDS", 0.0)
+    monkeypatch.setattr("streamfw.administration.left_behind.TAKEN_WITHIN_SECONDS", 0.0)
     with kept_url(tmp_path, monkeypatch) as url:
         yield url
     sys.modules.pop("moved", None)
@@ -138,7 +138,7 @@ def test_a_command_keeps_its_broker_in_a_shell_that_configures_another(monkeypat
 
 
 def test_the_printed_resume_ends_only_the_pause_that_it_follows(monkeypatch):
-    monkeypatch.setattr("streamfw.app.pausing.wait_until_noticed", lambda: asyncio.sleep(0))
+    monkeypatch.setattr("streamfw.administration.pausing.wait_until_noticed", lambda: asyncio.sleep(0))
     fill(OLD, 0, group="audit")
     fill(OLD, 0)
     run("pause", "orders", "--group", "audit", "--broker", OLD)

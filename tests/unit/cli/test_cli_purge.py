@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from streamfw.administration.removal_context import RemovalContext
 from streamfw.broker import Subscription
 from streamfw.brokerkit.sql import removal
-from streamfw.discarding.removal_context import RemovalContext
 from tests.unit.kept_broker import runner
 
 APP = """

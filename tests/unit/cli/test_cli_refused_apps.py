@@ -26,7 +26,7 @@ REFUSAL = 'name="default"'
 @pytest.fixture(autouse=True)
 def unnamed_app(tmp_path, monkeypatch):
     """An app that was deployed when it needed no name."""
-    monkeypatch.setattr("streamfw.app.pausing.wait_until_noticed", no_wait)
+    monkeypatch.setattr("streamfw.administration.pausing.wait_until_noticed", no_wait)
     with kept_url(tmp_path, monkeypatch):
         Path("refused.py").write_text(APP)
         monkeypatch.setenv("STREAMFW_NAME", "default")

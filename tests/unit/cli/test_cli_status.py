@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from streamfw.administration.depths import Depth
+from streamfw.administration.findings import finding_of
 from streamfw.broker import Subscription
 from streamfw.config.command_urls import commands_on
 from streamfw.contracts.administration import LogStatus
 from streamfw.errors import redact
 from streamfw.memory.broker import MemoryBroker
 from streamfw.message import Headers, Outgoing
-from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import WITHHELD_REASON, Diagnosis, diagnose_group
-from streamfw.observe.findings import finding_of
 from streamfw.outbox.outbox import queue_of
 from streamfw.outbox.ownership import Origin, digest
 from streamfw.outbox.routing import LEFT_SUFFIX, TARGET_GROUP, queue_of_target

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, subscriber
+from streamfw.administration.depths import Depth
 from streamfw.cli.output import console, table
 from streamfw.cli.status_tables import QueueReading, show_queues
-from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import Diagnosis
 from tests.helpers import eventually
 from tests.unit.kept_broker import runner

@@ -12,11 +12,11 @@ import pytest
 
 from streamfw import App
 from streamfw.broker import Broker, Connection
-from streamfw.brokerkit.option_errors import WrongOptions, near
 from streamfw.config import brokers as config_module
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.reading import load, read
 from streamfw.errors import ConfigError
+from streamfw.errors.option_errors import WrongOptions, near
 from streamfw.memory.broker import MemoryBroker
 
 Write = Callable[[str], Path]

@@ -16,10 +16,10 @@ from streamfw import App, Batch, DeadLetter, Limit, Message, Retry, subscriber
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.brokerkit.sql.jobs import SqlRecords
 from streamfw.errors import BrokerUnavailable, DecodeError, Duplicate, NotRunning, OutcomeUnknown, PartialFailure
-from streamfw.features.scheduling import every
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import JobFailed, Jobs, Ledger, Progress, UnknownJob, ledger, recorder
+from streamfw.jobs.schedules import every
 from streamfw.memory.jobs import MemoryRecords
 from streamfw.memory.marks import MemoryMarks
 from streamfw.message import Outgoing, Unique

@@ -14,13 +14,13 @@ import pytest
 from typer.testing import CliRunner
 
 from streamfw import App, Message, Shared, subscriber
+from streamfw.administration.differences import USUAL_BEHAVIOUR, differences
+from streamfw.administration.left_behind import names_at_risk, queues_at_former_names
 from streamfw.broker import PROMISES, Broker, Capabilities, Connection, Exemption, Source, Subscription
 from streamfw.cli.commands import make_program
 from streamfw.config import brokers as config
 from streamfw.contracts.administration import QueueStatus
 from streamfw.memory import MemoryBroker
-from streamfw.observe.differences import USUAL_BEHAVIOUR, differences
-from streamfw.observe.left_behind import names_at_risk, queues_at_former_names
 from streamfw.observe.promises import exceptions_of, has_declared, standing_of, title_of
 from streamfw.testing import TestApp
 
@@ -247,8 +247,8 @@ def test_status_says_that_guarantees_are_unknown(run, arguments):
 # The parts of the core that must spell a scheme or a class of a back end. None of them decides a guarantee.
 SPELLERS = (
     # Other programs and standards have their own names for the servers.
-    *("asyncapi/", "observe/otel.py", "integrations/", "orm/", "brokerkit/private/", "brokerkit/store/conflicts.py"),
-    *("contracts/store/sql.py", "brokerkit/statement_code.py", "brokerkit/connection_locks.py", "testing/"),
+    *("asyncapi/", "observe/otel.py", "integrations/", "orm/", "private/", "unit_of_work/conflicts.py"),
+    *("contracts/store/sql.py", "unit_of_work/statement_code.py", "unit_of_work/connection_locks.py", "testing/"),
     # Advice on what to install, import or write.
     *("config/brokers.py", "config/command_urls.py", "cli/commands.py"),
     *("engine/assembly/parameters/driver_types.py", "engine/assembly/checks/source_advice.py"),

@@ -3,7 +3,7 @@
 import pytest
 
 from streamfw import App, subscriber
-from streamfw.observe.error_groups import group_by_error
+from streamfw.administration.error_groups import group_by_error
 from tests.dashboard.kit import fail, letters_of
 
 

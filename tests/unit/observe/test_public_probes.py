@@ -12,7 +12,7 @@ from streamfw.integrations.asgi import health, liveness, readiness
 from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.health import AppHealth
 from streamfw.observe.http.server import SingleProcess, _make_asgi_app, serving
-from streamfw.testing.synthetic import PositionalBroker
+from tests.conformance.synthetic import PositionalBroker
 from tests.helpers import eventually
 
 TOKEN = "öpen-sesame"

@@ -8,11 +8,11 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import sessionmaker
 
-from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.component import ComponentUse
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.orm.base import is_connection_closed
 from streamfw.orm.sqlalchemy import Sessions
+from streamfw.unit_of_work.sync_test_thread import SYNC_TEST_THREAD
 from tests.unit.inbox.rig import using
 
 ENGINE = create_engine("sqlite://")

@@ -15,12 +15,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from os import PathLike
 from typing import Any
 
-from streamfw.brokerkit.option_errors import near
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import Codec
 from streamfw.contracts.limits import Limit, limits_of
 from streamfw.engine.assembly.transaction_plan import requested_database
 from streamfw.engine.publishing.publisher import Publisher
+from streamfw.errors.option_errors import near
 from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
 from streamfw.util.bytecode import returns_only_none
 from streamfw.util.functions import name_of

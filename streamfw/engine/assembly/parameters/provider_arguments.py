@@ -25,12 +25,12 @@ from functools import partial
 from inspect import Parameter
 from typing import Annotated, Any
 
-from streamfw.brokerkit.private.other_libraries import FAST_DEPENDS
 from streamfw.codec.pydantic_bodies import has_fields
 from streamfw.codec.type_hints import split_markers, without_none
 from streamfw.engine.assembly.compiled import ProviderDefault
 from streamfw.errors import ArgumentError
 from streamfw.errors.message_errors import with_log_text
+from streamfw.private.other_libraries import FAST_DEPENDS
 from streamfw.vocabulary.parameters import Header
 
 from .faststream_markers import context_name_of, faststream_mistake

@@ -30,9 +30,9 @@ import fast_depends
 from fast_depends.core import build_call_model
 from fast_depends.use import SerializerCls
 
-from streamfw.brokerkit.store.sync_test_thread import in_handler_thread
 from streamfw.engine.runtime.lease_check import check_lease, check_lease_from_thread
 from streamfw.outcome.call_result import call_in_providers
+from streamfw.unit_of_work.sync_test_thread import in_handler_thread
 from streamfw.util.functions import function_of, is_async
 from streamfw.util.signatures import signature_of
 from streamfw.util.user_task import await_in_task

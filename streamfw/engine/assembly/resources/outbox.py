@@ -21,10 +21,7 @@ from functools import partial
 import msgspec
 
 from streamfw.broker import Broker, UnitOfWork
-from streamfw.brokerkit.option_errors import describe_unknown_broker, near
 from streamfw.brokerkit.own_tables.routes import TableRoutes
-from streamfw.brokerkit.store.caller_unit import CallerUnit
-from streamfw.brokerkit.store.store_name import APP_STORE, SET_STORE_HINT, resolve_store_name
 from streamfw.component import Component
 from streamfw.contracts.store.relays import RelayStore
 from streamfw.contracts.store.simulated import SimulatedDatabase
@@ -36,6 +33,7 @@ from streamfw.engine.assembly.tables.table_routes import routes_of
 from streamfw.engine.publishing.destination import Destination
 from streamfw.errors import StreamError, Unsupported
 from streamfw.errors.missing_url import MissingUrl
+from streamfw.errors.option_errors import describe_unknown_broker, near
 from streamfw.orm.current import HandlerTransaction
 from streamfw.orm.databases import keys_of_broker
 from streamfw.outbox.addresses import BrokerAddresses
@@ -48,6 +46,8 @@ from streamfw.outbox.store import OutboxSlots
 from streamfw.outbox.tracked import Tracked
 from streamfw.outbox.waiting_messages import WaitingMessages
 from streamfw.unit_of_work import current_unit
+from streamfw.unit_of_work.caller_unit import CallerUnit
+from streamfw.unit_of_work.store_name import APP_STORE, SET_STORE_HINT, resolve_store_name
 from streamfw.vocabulary.declaration import Declaration
 
 from .components import components_among

@@ -15,8 +15,6 @@ from importlib.util import find_spec
 from typing import Any
 
 from streamfw.broker import Broker, Connection, Delivery, Source
-from streamfw.brokerkit.option_errors import near
-from streamfw.brokerkit.store.callers import warn_of_unsupported_orms
 from streamfw.component import Component, UsingSubscriber
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.simulated import SimulatedDatabase, has_test_transaction
@@ -28,11 +26,13 @@ from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.engine.runtime.pump_plan import CommitSharing
 from streamfw.errors import NeedsTestApp
+from streamfw.errors.option_errors import near
 from streamfw.inbox.inbox import transactional_inboxes
 from streamfw.inbox.publish_marks import once_per_publish
 from streamfw.orm.base import SESSION, Orm, watch_writes, with_orm_transaction
 from streamfw.orm.databases import keys_of_broker
 from streamfw.outcome import ACK, SETTLED
+from streamfw.unit_of_work.callers import warn_of_unsupported_orms
 from streamfw.util.functions import run_location_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Call

@@ -42,7 +42,6 @@ import msgspec
 from streamfw.broker import Broker, Connection
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import ROW_CODEC
-from streamfw.brokerkit.store.store_name import SET_STORE_HINT
 from streamfw.component import UsingSubscriber
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.engine.assembly.built_app import BuiltSubscriber
@@ -55,6 +54,7 @@ from streamfw.message import ON_DEAD_LETTER, Message
 from streamfw.outbox.tracked import Tracked
 from streamfw.outcome import Ack, DeadLetter, Drop, ErrorRule, Retry
 from streamfw.outcome.verdicts import Options, is_broker_trouble, is_catch_all, rule_for
+from streamfw.unit_of_work.store_name import SET_STORE_HINT
 from streamfw.util.functions import function_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Middleware

@@ -25,13 +25,13 @@ from streamfw.engine.assembly.resources.brokers import system_of
 from streamfw.engine.assembly.resources.components import handler_layers, with_component_hooks
 from streamfw.engine.assembly.resources.services import Services
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
-from streamfw.engine.runtime.failure_streak import FailureStreak
+from streamfw.engine.health.failure_streak import FailureStreak
+from streamfw.engine.limits.limiter import Limiter, choose_by_key, with_limits
 from streamfw.engine.runtime.lease_check import catch_refusals, with_lease_check
 from streamfw.engine.runtime.message_snapshots import with_restore
 from streamfw.engine.runtime.middleware_savepoints import with_savepoint_guards
 from streamfw.engine.runtime.pump_plan import CommitSharing, FetchObserver, PumpPlan
 from streamfw.engine.runtime.superseded_runs import SupersededRuns
-from streamfw.features.limits.limiter import Limiter, choose_by_key, with_limits
 from streamfw.inbox import Inbox
 from streamfw.inbox.after_verdict import with_steps_after_verdict
 from streamfw.jobs.keeper import JobMonitor

@@ -12,7 +12,7 @@ from streamfw.broker import Subscription
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.engine.assembly.resources.services import Services
 from streamfw.engine.assembly.transaction_plan import NO_TRANSACTION, TransactionPlan
-from streamfw.features.limits.limiter import Limiter
+from streamfw.engine.limits.limiter import Limiter
 from streamfw.outbox.tracked import Tracked
 from streamfw.vocabulary.declaration import Declaration
 

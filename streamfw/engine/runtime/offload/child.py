@@ -36,13 +36,13 @@ from typing import Any
 
 import msgspec
 
-from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.codec import decoded, undecoded
 from streamfw.errors import NotRunning
 from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.errors.tracebacks import summary_of
 from streamfw.observe.handler_logs import label_records
 from streamfw.observe.logs import configure_logging, logs_json
+from streamfw.private.django import under_django_tests
 from streamfw.util import handler_process
 from streamfw.util.django_setup import set_up_django
 from streamfw.util.forks import reset_in_forks

@@ -41,13 +41,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Any, cast
 
-from streamfw.brokerkit.backoff import backoff
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
 from streamfw.engine.runtime.lease_check import check_lease
 from streamfw.errors import BuildError, WorkerDied
 from streamfw.errors.passwords import without_passwords
 from streamfw.outcome import NotYet
+from streamfw.util.backoff import backoff
 from streamfw.util.cancellation import wait_despite_cancellation
 
 from .child import HEADER_BYTES, Setup, make_frame, pickle_error, pickle_result

@@ -26,7 +26,6 @@ from typing import Any
 
 from anyio import CancelScope
 
-from streamfw.brokerkit.store.sync_test_thread import SYNC_TEST_THREAD
 from streamfw.contracts.worker_state import (
     CANCELLED_BY_DRAIN,
     CANCELLED_BY_HANDOVER,
@@ -34,6 +33,7 @@ from streamfw.contracts.worker_state import (
     CURRENT_WORKER,
     WorkerState,
 )
+from streamfw.unit_of_work.sync_test_thread import SYNC_TEST_THREAD
 
 from .call_wrapper import CallWrapper, around_call, wrap_calls
 from .reused_threads import ReusedThread, ReusedThreads

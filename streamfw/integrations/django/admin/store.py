@@ -14,10 +14,10 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, NamedTuple
 
+from streamfw.administration.cancelled_jobs import remove_cancelled
 from streamfw.app.sandbox import current_sandbox
 from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Administration
-from streamfw.discarding.cancelled_jobs import remove_cancelled
 from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw.integrations.django.tasks.database import client
 from streamfw.integrations.django.tasks.worker import GROUP

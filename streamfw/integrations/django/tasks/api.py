@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 
 from django.core.exceptions import ImproperlyConfigured
 
-from streamfw.brokerkit.private.django import task_result_parts
+from streamfw.private.django import task_result_parts
 
 _PACKAGE: Final = "django.tasks" if find_spec("django.tasks") else "django_tasks"
 if find_spec(_PACKAGE) is None:

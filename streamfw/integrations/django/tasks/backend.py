@@ -24,11 +24,11 @@ from django.utils import timezone
 
 from streamfw.app import App
 from streamfw.app.sandbox import current_sandbox
-from streamfw.brokerkit.private.django import CALLERS
-from streamfw.brokerkit.store.callers import transaction_optional
 from streamfw.errors import DecodeError
 from streamfw.jobs.used_ids import UnusedId
 from streamfw.message import new_message_id
+from streamfw.private.django import CALLERS
+from streamfw.unit_of_work.callers import transaction_optional
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from .aliases import TaskAlias

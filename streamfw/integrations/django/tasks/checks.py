@@ -13,10 +13,10 @@ from django.conf import settings
 from django.core import checks
 from django.db import connections
 
-from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.config.reading import read
 from streamfw.errors import ConfigError
-from streamfw.features.scheduling import Cron
+from streamfw.jobs.schedules import Cron
+from streamfw.private.django import under_django_tests
 from streamfw.util.django_setup import task_aliases
 from streamfw.util.functions import location_of, name_of
 from streamfw.vocabulary.declaration import MARKED, declarations

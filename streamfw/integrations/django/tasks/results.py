@@ -14,8 +14,8 @@ from typing import Final, NoReturn
 
 from django.conf import settings
 
-from streamfw.brokerkit.private.django import set_return_value
 from streamfw.jobs.history import Details
+from streamfw.private.django import set_return_value
 
 from .api import RESULTS, Task, TaskResult, base
 from .calls import Call

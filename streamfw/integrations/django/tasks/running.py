@@ -24,7 +24,6 @@ from django.dispatch import Signal
 from django.utils import timezone
 
 from streamfw.app.gil_observer import publish_running_tasks
-from streamfw.brokerkit.private.django import set_return_value
 from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
 from streamfw.engine.runtime.lease_check import Refused
 from streamfw.engine.runtime.offload.task_calls import TASK_CALLS, TaskCall
@@ -37,6 +36,7 @@ from streamfw.observe.task_counts import count_attempt
 from streamfw.outcome import ACK, Backoff, DeadLetter, ErrorRule, Outcome, Retry
 from streamfw.outcome.policy import CallOptions
 from streamfw.outcome.verdicts import Ending
+from streamfw.private.django import set_return_value
 from streamfw.util.sync_bridge import run_in_loop
 
 from .aliases import TaskAlias

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from django.conf import settings
 
-from streamfw.features.scheduling import Cron, Every, Schedule
+from streamfw.jobs.schedules import Cron, Every, Schedule
 
 from .api import base
 from .calls import encode_json

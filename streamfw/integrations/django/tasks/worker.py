@@ -20,7 +20,6 @@ from django.utils.module_loading import import_string
 from streamfw.app import App
 from streamfw.app.stuck_tasks import TASK_HANDLERS
 from streamfw.broker import Broker
-from streamfw.brokerkit.store.store_name import resolve_store_name
 from streamfw.codec import JsonCodec
 from streamfw.component import Component
 from streamfw.config.reading import read
@@ -28,9 +27,10 @@ from streamfw.config.settings import Settings
 from streamfw.contracts.limits import TASK_LOCKS, NamedLimit
 from streamfw.engine.assembly.built_app import Built
 from streamfw.errors import BuildError, ConfigError
-from streamfw.features.scheduling import Schedule
 from streamfw.jobs import Jobs
+from streamfw.jobs.schedules import Schedule
 from streamfw.message import Message
+from streamfw.unit_of_work.store_name import resolve_store_name
 from streamfw.vocabulary.router import Router
 
 from .aliases import TaskAlias, validated_aliases

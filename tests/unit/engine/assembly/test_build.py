@@ -27,7 +27,7 @@ from streamfw.broker import Broker, Capabilities, Connection, Subscription
 from streamfw.codec import RawCodec
 from streamfw.errors import BuildError, ConfigError, NotRunning
 from streamfw.memory.broker import MemoryBroker
-from streamfw.testing.synthetic import PositionalBroker
+from tests.conformance.synthetic import PositionalBroker
 
 
 class Order(msgspec.Struct):

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from streamfw import App, Backoff, Batch, Broadcast, DeadLetter, Drop, Header, Message, Retry, Router, every, subscriber
+from streamfw.administration.error_groups import group_by_error
 from streamfw.inbox import Inbox
 from streamfw.message import DUE, SEND_HEADER, STAMP_HEADER, Headers, Outgoing
-from streamfw.observe.error_groups import group_by_error
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic
 from streamfw_nats import NatsConsumer

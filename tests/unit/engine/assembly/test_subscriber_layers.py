@@ -4,7 +4,7 @@ import asyncio
 import traceback
 
 from streamfw import App, Router, Template
-from streamfw.engine.runtime import failure_streak
+from streamfw.engine.health import failure_streak
 from streamfw.errors import Rejected
 from streamfw.memory.broker import MemoryConnection
 from streamfw.observe import SubscriberFacts

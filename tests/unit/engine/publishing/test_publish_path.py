@@ -10,7 +10,7 @@ import pytest
 from streamfw import App, Headers, Message, NextPublish, Outgoing, Publisher, subscriber
 from streamfw.errors import NotRunning, Rejected
 from streamfw.memory.broker import MemoryBroker
-from streamfw.testing.synthetic import PositionalBroker
+from tests.conformance.synthetic import PositionalBroker
 from tests.helpers import eventually
 from tests.publish_results import results_of
 

@@ -6,12 +6,12 @@ from contextlib import asynccontextmanager
 import pytest
 
 from streamfw import App, Backoff, Batch, Drop, Retry
+from streamfw.administration.stored_reports import merge_reports
 from streamfw.cli import status
 from streamfw.dashboard.problems import problems_of
 from streamfw.dashboard.process_watcher import ProcessWatcher, ThisProcess
-from streamfw.engine.runtime import failure_streak
+from streamfw.engine.health import failure_streak
 from streamfw.observe.metrics import collect
-from streamfw.observe.stored_reports import merge_reports
 from tests.helpers import eventually, pumps_of
 
 WORDS = "every message fails in this process"

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from streamfw import App, Batch, subscriber
-from streamfw.testing.synthetic import PositionalBroker
+from tests.conformance.synthetic import PositionalBroker
 from tests.virtual_time import in_virtual_time
 
 SLOW_SECONDS = 10

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 import pytest
 
 from streamfw import App, subscriber
-from streamfw.brokerkit.signal import Signal
+from streamfw.engine.health.reachability import FORGET_AFTER_SECONDS, UNHEALTHY_AFTER_SECONDS, Reachability
 from streamfw.engine.publishing import transmitter
-from streamfw.engine.runtime.reachability import FORGET_AFTER_SECONDS, UNHEALTHY_AFTER_SECONDS, Reachability
 from streamfw.errors import Blocked, PublishError, Rejected, SettleBlocked, SettleError, Unavailable
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.message import Outgoing
 from streamfw.outcome import Ack
+from streamfw.util.signal import Signal
 from tests.helpers import eventually, pumps_of
 from tests.unit.rig import FakeSource, Order, away, prepared, pumping
 

@@ -9,10 +9,10 @@ from types import FunctionType, MethodType
 import pytest
 
 from streamfw import App, Backoff, Batch, Limit
+from streamfw.app.stall_monitor import CHECKS_PER_TIMEOUT, StallMonitor
 from streamfw.broker import Health, Source
 from streamfw.brokerkit.leases.claims import Claimed
-from streamfw.engine.runtime.stall_evidence import MIN_BACKLOG
-from streamfw.engine.runtime.stall_monitor import CHECKS_PER_TIMEOUT, StallMonitor
+from streamfw.engine.health.stall_evidence import MIN_BACKLOG
 from streamfw.errors import BrokerUnavailable
 from streamfw.memory.tracked import MemoryTrackedMessages
 from streamfw.outbox import Tracked

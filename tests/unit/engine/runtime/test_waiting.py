@@ -10,9 +10,9 @@ import pytest
 from streamfw import Drop
 from streamfw.contracts.administration import RetryingMessage
 from streamfw.contracts.worker_state import WorkerState
-from streamfw.engine.runtime import known_retries
+from streamfw.engine.health import known_retries
+from streamfw.engine.health.known_retries import KnownRetries
 from streamfw.engine.runtime.key_lanes import Lanes
-from streamfw.engine.runtime.known_retries import KnownRetries
 from streamfw.engine.runtime.retry_queue import RetryQueue
 from streamfw.message import EXPIRES, Headers
 from tests.virtual_time import elapsed, now, until

@@ -9,10 +9,10 @@ import msgspec
 import pytest
 
 from streamfw import App, Batch, DeadLetter, Limit, subscriber
+from streamfw.administration.depths import Depth
+from streamfw.administration.findings import finding_of
 from streamfw.engine.runtime import worker_demand
-from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import Diagnosis, diagnose_group
-from streamfw.observe.findings import finding_of
 from streamfw.util import cpu_demand
 from tests.virtual_time import in_virtual_time, now
 

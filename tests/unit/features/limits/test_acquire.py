@@ -7,9 +7,9 @@ import pytest
 
 from streamfw import Limit
 from streamfw.broker import Subscription
-from streamfw.features.limits.limiter import Limiter
-from streamfw.features.limits.reservations import Reservations
-from streamfw.features.limits.worker_quota import WorkerQuota
+from streamfw.engine.limits.limiter import Limiter
+from streamfw.engine.limits.reservations import Reservations
+from streamfw.engine.limits.worker_quota import WorkerQuota
 from tests.virtual_time import about, elapsed, moment, now, started
 
 pytestmark = pytest.mark.virtual_time

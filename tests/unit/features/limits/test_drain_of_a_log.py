@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from streamfw import App, Limit, Message, subscriber
+from streamfw.brokerkit.local_rates import MemoryRates
 from streamfw.errors import BrokerError
-from streamfw.features.limits.local_rates import MemoryRates
-from streamfw.testing.synthetic import PositionalBroker
+from tests.conformance.synthetic import PositionalBroker
 from tests.virtual_time import in_virtual_time, now
 
 DRAIN_TIMEOUT = 300

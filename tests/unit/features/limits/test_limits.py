@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from streamfw import App, Batch, Limit, Message, subscriber
-from streamfw.features.limits.gate import Gate
+from streamfw.engine.limits.gate import Gate
 from streamfw.testing import TestApp
 from tests.helpers import eventually
 from tests.virtual_time import in_virtual_time, now

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 import pytest
 
 from streamfw import App, cron, every
-from streamfw.app.pausing import pause_groups, pause_of, resume_groups
-from streamfw.features.scheduling import scheduler
+from streamfw.administration.pausing import pause_groups, pause_of, resume_groups
+from streamfw.jobs.schedules import scheduler
 from streamfw.testing import TestApp
 from tests.helpers import eventually
 from tests.unit.jobs.kit import store_url

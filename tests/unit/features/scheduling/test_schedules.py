@@ -12,11 +12,11 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from streamfw import App, cron, every
-from streamfw.features.scheduling import Cron, Every
-from streamfw.features.scheduling.scheduler import Scheduler
+from streamfw.jobs.schedules import Cron, Every
+from streamfw.jobs.schedules.scheduler import Scheduler
 from streamfw.memory.broker import MemoryBroker
 from streamfw.testing import TestApp
-from streamfw.testing.synthetic import PositionalBroker
+from tests.conformance.synthetic import PositionalBroker
 from tests.helpers import eventually
 
 BERLIN = ZoneInfo("Europe/Berlin")

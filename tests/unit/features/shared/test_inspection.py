@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from streamfw.brokerkit.shared import inspection
+from streamfw.brokerkit.shared.inspection import group_status, retrying_messages, waiting_messages
+from streamfw.brokerkit.shared.replica import Replica
+from streamfw.brokerkit.shared.requests import Claim, Return, SetAttempts
 from streamfw.brokerkit.suspects import ALONE
 from streamfw.contracts.logs import OFFSET_BITS, OFFSET_MASK, Scan, SharedDelivery, Survey, pack_int64s
-from streamfw.features.shared import inspection
-from streamfw.features.shared.inspection import group_status, retrying_messages, waiting_messages
-from streamfw.features.shared.replica import Replica
-from streamfw.features.shared.requests import Claim, Return, SetAttempts
 from streamfw.testing._memory_log import JournalContent, MemoryJournal
 
 pytestmark = pytest.mark.virtual_time

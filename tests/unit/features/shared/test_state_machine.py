@@ -11,11 +11,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from streamfw.contracts.logs import Scan, pack_int64s
-from streamfw.errors import BrokerRefused
-from streamfw.features.shared import snapshots
-from streamfw.features.shared.backlog import GroupLimits
-from streamfw.features.shared.requests import (
+from streamfw.brokerkit.shared import snapshots
+from streamfw.brokerkit.shared.backlog import GroupLimits
+from streamfw.brokerkit.shared.requests import (
     Claim,
     Extend,
     Finish,
@@ -30,7 +28,9 @@ from streamfw.features.shared.requests import (
     encode_row,
     validate,
 )
-from streamfw.features.shared.state_machine import StateMachine
+from streamfw.brokerkit.shared.state_machine import StateMachine
+from streamfw.contracts.logs import Scan, pack_int64s
+from streamfw.errors import BrokerRefused
 
 
 def do(machine, request, at=0):

@@ -1,8 +1,0 @@
-"""Purging the queue of one group, and discarding one message, on any broker.
-
-``streamfw purge``, ``streamfw discard`` and the dashboard use it. The module `removing` has the steps.
-"""
-
-from .removing import Removed, discard, purge
-
-__all__ = ["Removed", "discard", "purge"]

@@ -1,0 +1,1 @@
+"""The records of a subscriber's failures, waits and outages, from which health and `status` explain its state."""
