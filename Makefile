@@ -83,12 +83,13 @@ mutants: .venv/.test
 	$(PY) -m tests.mutants --workers $(WORKERS) $(ARGS)
 
 # The second environments lack the packages for the site, the type checkers, and a collection of all tests.
-NOT_ELSEWHERE := --deselect tests/unit/test_rendered_docs.py::test_the_site_builds_and_loads_nothing_from_elsewhere
-NOT_ELSEWHERE += --ignore tests/unit/test_typing.py --ignore tests/unit/test_commands.py
+NOT_ELSEWHERE := --deselect tests/manual/test_rendered_docs.py::test_the_site_builds_and_loads_nothing_from_elsewhere
+NOT_ELSEWHERE += --ignore tests/core/package/test_typing.py --ignore tests/core/scripts/test_commands.py
 
 # Where tests use Django. Each has "django" in its id. The newest environment has no browser.
-WITH_DJANGO := tests/django tests/generated/test_django_tasks.py tests/transactions tests/own_tables tests/mysql tests/postgres/store tests/newcomer
-NO_BROWSER := --ignore tests/django/test_admin_in_a_browser.py
+WITH_DJANGO := tests/features/django tests/generated/test_django_tasks.py tests/features/transactions tests/features/own_tables tests/brokers/mysql tests/manual
+NO_BROWSER := --ignore tests/features/django/test_admin_in_a_browser.py
+CORE_FEATURES := $(addprefix tests/features/,inbox jobs limits outbox shared debezium/test_debezium.py)
 NEWEST := .cache/newest/bin/python
 
 # The cases of `make test` on the newest Python, or on NEWEST_PYTHON.
@@ -105,8 +106,8 @@ django: .venv/.test $(NEEDS_postgres) $(NEEDS_mysql) $(NEEDS_redis)
 # Django's matrix, the core and SQLite on that Python. Then a slice of the tests on each of the newer servers.
 newest: django
 	$(NEWEST) $(PYTEST) --command=matrix -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
-	$(NEWEST) $(PYTEST) $(TEST_ALL) --broker=core tests/unit tests/conformance/test_memory.py $(NOT_ELSEWHERE) --ignore tests/unit/benchmarks $(ARGS)
-	$(NEWEST) $(PYTEST) --broker=core tests/sqlite tests/own_tables tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
+	$(NEWEST) $(PYTEST) $(TEST_ALL) --broker=core tests/core $(CORE_FEATURES) tests/conformance/test_memory.py $(NOT_ELSEWHERE) --ignore tests/core/benchmarks $(ARGS)
+	$(NEWEST) $(PYTEST) --broker=core tests/brokers/sqlite tests/features/own_tables tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
 	scripts/newest-servers $(ARGS)
 
 # Resolves all extras beside other packages. Then the tests of `make test-all` on the lowest versions that pyproject.toml
@@ -114,8 +115,8 @@ newest: django
 lowest: $(NEEDS)
 	scripts/other-venv lowest
 	.cache/lowest/bin/python scripts/beside.py
-	$(if $(ARGS),,PYTHONPATH=$(CURDIR)/.cache/lowest/asyncapi .cache/lowest/bin/python -m pytest -n 2 tests/asyncapi)
-	TEST_RELEASES_PYTHON=$(CURDIR)/$(PY) .cache/lowest/bin/python $(PYTEST) $(TEST_ALL) $(NOT_ELSEWHERE) --ignore tests/asyncapi $(ARGS)
+	$(if $(ARGS),,PYTHONPATH=$(CURDIR)/.cache/lowest/asyncapi .cache/lowest/bin/python -m pytest -n 2 tests/features/asyncapi)
+	TEST_RELEASES_PYTHON=$(CURDIR)/$(PY) .cache/lowest/bin/python $(PYTEST) $(TEST_ALL) $(NOT_ELSEWHERE) --ignore tests/features/asyncapi $(ARGS)
 
 # Ten minutes for each of our parsers. ARGS='--seconds 20 --only journal' is shorter.
 fuzz: .venv/.test .venv/.fuzz

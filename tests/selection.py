@@ -141,9 +141,9 @@ def _add_implied_markers(case: pytest.Function) -> None:
 
 
 def _named_servers(case: pytest.Function) -> set[str]:
-    """Return the servers that the case's folders or id name. In tests/unit, such a name is only text."""
+    """Return the servers that the case's folders or id name. In tests/core, a name in an id is only text."""
     words = set(_folders_of(case.path))
-    if hasattr(case, "callspec") and "unit" not in words:
+    if hasattr(case, "callspec") and "core" not in words:
         words.update(re.split(r"[-_ ]", case.callspec.id))
         for parameter in case.callspec.id.split("-"):
             words.update(_OTHER_NAMES.get(parameter, ()))
@@ -194,11 +194,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         else:
             dropped.append(item)
     config.hook.pytest_deselected(items=dropped)
-    items[:] = kept
+    items[:] = sorted(kept, key=_is_in_core)  # its short cases come last, so that the workers end together
 
     config.stash[_LEFT_OUT] = dict(Counter(map(_command_line, dropped)))
     if hasattr(config, "workeroutput"):
         config.workeroutput["left_out"] = config.stash[_LEFT_OUT]
+
+
+def _is_in_core(item: pytest.Item) -> bool:
+    return "core" in _folders_of(item.path)
 
 
 def _command_line(item: pytest.Item) -> str:

@@ -71,7 +71,8 @@ class DebeziumOptions(msgspec.Struct, frozen=True, kw_only=True):
     - `unknown_types`: also send the columns that Debezium leaves out, with the values of the other envelopes.
     - `null_as_default`: send the default of a column instead of null, as Connect's ``replace.null.with.default`` does.
 
-    A few rare values differ from Debezium's. ``python -m tests.debezium.oracle`` compares the records of both programs.
+    A few rare values differ from Debezium's. ``python -m tests.features.debezium.oracle`` compares the records of
+    both programs.
 
     - Intervals are exact, where Debezium may be off by a microsecond.
     - Values of the type ``name``, and enum arrays that contain nulls, are sent. Debezium sends null for them.

@@ -1,7 +1,7 @@
 """Maps each Postgres type to the schema and the JSON that Debezium 3.7 gives it.
 
-The rules were recorded from Debezium itself (``tests/debezium``), so odd constants and special cases here copy its
-behaviour.
+The rules were recorded from Debezium itself (``tests/features/debezium``), so odd constants and special cases here
+copy its behaviour.
 
 `connect_type` is the entry. It returns the type's schema in Kafka Connect, and a `Writer`: a function that turns the
 server's text of a value (``raw``) into JSON. For example, the date ``1970-01-03`` becomes ``2``. A type's ``modifier``

@@ -11,7 +11,7 @@ from streamfw import App
 from streamfw.broker import Broker
 from streamfw.testing.conformance import BrokerConformance
 from streamfw_kafka import KafkaBroker
-from tests.kafka.kafka_cut import cut_everything
+from tests.brokers.kafka.kafka_cut import cut_everything
 from tests.services.kafka import Kafka
 
 from .inherited import GUARANTEES, repeats_inherited

@@ -70,7 +70,7 @@ class TestPostgres15(OnPostgres):
 
 
 @pytest.mark.postgres
-@pytest.mark.repetition  # another form; tests/postgres/rowlock has its own tests
+@pytest.mark.repetition  # another form; tests/brokers/postgres/rowlock has its own tests
 @pytest.mark.usefixtures("migrated")
 class TestRowLocks18(OnPostgres):
     """Every subscription by row locks."""

@@ -84,7 +84,9 @@ class OnOwnTable(OnPostgres):
     test_a_group_that_is_withdrawn_gets_nothing_more = None
     test_created_groups_collect_their_messages = None
     test_a_process_for_one_subscriber_creates_all_groups = None
-    test_dead_letters_are_listed_requeued_and_purged = None  # with a second group; see tests/postgres/own_tables
+    test_dead_letters_are_listed_requeued_and_purged = (
+        None  # with a second group; see tests/features/own_tables/postgres
+    )
     # Unique messages, cancelling and rescheduling are refused, because they need columns and indexes of ours.
     test_one_message_per_unique_key_waits = None
     test_waiting_messages_are_cancelled_and_rescheduled = None
@@ -95,7 +97,7 @@ class OnOwnTable(OnPostgres):
     test_a_queue_with_a_row_in_work_is_not_moved = None
 
 
-@pytest.mark.repetition  # another form; tests/own_tables has its own tests
+@pytest.mark.repetition  # another form; tests/features/own_tables has its own tests
 class TestLeases(OnOwnTable):
     form, leases = "lease", True
 

@@ -24,13 +24,13 @@ import msgspec
 from streamfw import App, Message, PublishError, subscriber
 from streamfw.errors import OutcomeUnknown
 from streamfw_kafka import KafkaBroker
+from tests.brokers.kafka.kafka_cut import cut_everything
 from tests.faults.findings import Pauses
 from tests.faults.kafka_ledger import MemberLedger, read, recording
 from tests.faults.kafka_reader import lag
 from tests.faults.pace import Pace
 from tests.faults.rebalance_oracle import Fate, Findings, judge
 from tests.helpers import eventually, worked_off
-from tests.kafka.kafka_cut import cut_everything
 from tests.services.kafka import OwnKafka
 
 __all__ = ["KafkaCutRun", "kafka_cut_run"]

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from streamfw import App
+from tests.brokers.rabbit.rabbit_broker_kit import raw
 from tests.faults.findings import Judged, Pauses
 from tests.faults.pace import Pace
 from tests.faults.plan import fault_plan
@@ -31,7 +32,6 @@ from tests.faults.rabbit_flow import Flow
 from tests.faults.rabbit_ledger import RabbitLedger, Watch, read, recording
 from tests.faults.rabbit_oracle import judge
 from tests.helpers import pumps_of, worked_off
-from tests.rabbit.rabbit_broker_kit import raw
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
 

@@ -16,6 +16,7 @@ from streamfw import App
 from streamfw_rabbit.amqp.channel import Channel
 from streamfw_rabbit.consume.source import RabbitSource
 from streamfw_rabbit.stream.source import StreamSource
+from tests.brokers.rabbit.rabbit_broker_kit import raw
 from tests.faults.pace import Pace
 from tests.faults.processes import Processes
 from tests.faults.rabbit_app import GROUP, HEARTBEAT, QUEUES
@@ -23,7 +24,6 @@ from tests.faults.rabbit_flow import Flow
 from tests.faults.rabbit_ledger import Watch
 from tests.faults.rabbit_oracle import Fate
 from tests.helpers import eventually, pumps_of
-from tests.rabbit.rabbit_broker_kit import raw
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
 

@@ -16,6 +16,7 @@ from typing import Final, Literal
 
 from streamfw import App, Message, subscriber
 from streamfw_rabbit import RabbitBroker
+from tests.brokers.rabbit.rabbit_broker_kit import raw
 from tests.faults.findings import Judged, Pauses
 from tests.faults.pace import Pace
 from tests.faults.rabbit_app import GROUP, ORDERED
@@ -23,7 +24,6 @@ from tests.faults.rabbit_flow import Flow
 from tests.faults.rabbit_ledger import RabbitLedger, Watch, read, recording
 from tests.faults.rabbit_oracle import Fate, judge
 from tests.helpers import eventually, worked_off
-from tests.rabbit.rabbit_broker_kit import raw
 from tests.services.rabbit import OwnCluster
 
 __all__ = ["NodeRun", "rabbit_node_run"]

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from streamfw_postgres.queue import Form
-from tests.debezium import oracle as debezium
 from tests.faults.chores import chores_run
 from tests.faults.cuts import cut_run
 from tests.faults.exactly_once import Effects, exactly_once_run
@@ -48,9 +47,10 @@ from tests.faults.wal_member import MODES
 from tests.faults.wal_operators import operators_run, steps_of
 from tests.faults.wal_pair import STEPS, history_of, hurried, pair_run
 from tests.faults.wal_tables import tables_run
+from tests.features.debezium import oracle as debezium
+from tests.features.own_tables.trials import try_everywhere
 from tests.generated.combinations.running import soak_round
 from tests.generated.combinations.site import servers as combination_servers
-from tests.own_tables.trials import try_everywhere
 from tests.services import kafka, mysql, nats, patroni, postgres, rabbit, redis
 from tests.services.kafka import OwnKafka
 from tests.services.postgres import OwnPostgres, Postgres

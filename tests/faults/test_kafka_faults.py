@@ -22,9 +22,9 @@ from streamfw.errors import BrokerClosed, BrokerRefused
 from streamfw_kafka import Topic
 from streamfw_kafka.connection import KafkaConnection
 from streamfw_kafka.consume.partition import KafkaDelivery
+from tests.brokers.kafka.kafka_kit import new_name
 from tests.faults.kafka_reader import admin, broker, lag, member, publish, reading
 from tests.helpers import eventually, pumps_of
-from tests.kafka.kafka_kit import new_name
 from tests.services.kafka import Kafka
 
 pytestmark = pytest.mark.kafka

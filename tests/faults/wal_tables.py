@@ -21,9 +21,9 @@ from streamfw_postgres import Change, Wal
 from streamfw_postgres.wal import copier
 from streamfw_postgres.wal.pgoutput import UNCHANGED
 from streamfw_postgres.wal.values import VALUE_FORMATS
+from tests.brokers.postgres.wal.mirrors import advised, app_of, caught_up, drop_slots, made
 from tests.faults.wal_shapes import PRELUDE, ROWS, Shape
 from tests.helpers import eventually
-from tests.postgres.wal.mirrors import advised, app_of, caught_up, drop_slots, made
 
 _NAMES = """
 select array_agg(attname::text order by attnum) from pg_attribute

@@ -11,8 +11,8 @@ from streamfw_rabbit.amqp.channel import Properties
 
 
 def seeds():
-    from tests.rabbit.amqp.test_rabbit_foreign_fields import ENTRIES
-    from tests.rabbit.amqp.test_rabbit_wire import amqp, content, long_stream, marshalled
+    from tests.brokers.rabbit.amqp.test_rabbit_foreign_fields import ENTRIES
+    from tests.brokers.rabbit.amqp.test_rabbit_wire import amqp, content, long_stream, marshalled
 
     ours = {"x-streamfw-key": "k", "x-streamfw-order": '["b","a"]', "x-delivery-count": 2, "a": 1.5, "b": None}
     ours |= {"x-death": [{"queue": "q", "reason": "delivery_limit"}], "c": [True, bytearray(b"\0"), 2**40]}

@@ -20,7 +20,7 @@ DECLARED += ["json", "bit(17)", "hex", "bytea", "text"]
 
 
 def seeds():
-    from tests.debezium.oracle import recorded
+    from tests.features.debezium.oracle import recorded
 
     for topic, records in recorded().items():
         for record in records[:3] if topic.startswith(("plain", "schema")) else ():

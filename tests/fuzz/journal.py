@@ -15,7 +15,7 @@ DOCUMENT = msgspec.msgpack
 
 
 def seeds():
-    from tests.unit.features.shared.test_state_machine import Trial
+    from tests.features.shared.test_state_machine import Trial
 
     for seed in range(40):
         trial = Trial(seed)

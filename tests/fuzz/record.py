@@ -1,7 +1,7 @@
 """A plugin that stores what tests send to SQS and get from the write-ahead log, as seeds.
 
-python -m pytest -p tests.fuzz.record tests/sqs tests/debezium/test_recorded.py
-tests/postgres/wal/test_emitted_messages.py
+python -m pytest -p tests.fuzz.record tests/features/sqs tests/features/debezium/test_recorded.py
+tests/brokers/postgres/wal/test_emitted_messages.py
 """
 
 import lzma

@@ -1,1 +1,1 @@
-from tests.django.conftest import make_project  # noqa: F401
+from tests.features.django.conftest import make_project  # noqa: F401

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.django.test_admin import with_admin
+from tests.features.django.test_admin import with_admin
 
 DATABASES = ("sqlite", "postgres", "mysql")
 EVENTS = ("kill", "deploy", "pause")

@@ -37,7 +37,7 @@ def test_the_report_forgets_a_changed_file(tmp_path, capsys):
 
 def test_a_path_has_one_spelling_and_spares_its_namesakes(monkeypatch):
     monkeypatch.chdir(ROOT)
-    assert path_in_tests("./tests/unit/") == path_in_tests(f"{ROOT}/tests/unit") == "tests/unit"
+    assert path_in_tests("./tests/core/") == path_in_tests(f"{ROOT}/tests/core") == "tests/core"
     assert not records.is_among(f"{OLD}_broken", [OLD, "tests/test"])
     for wrong in ("tests/missing", "streamfw"):
         with pytest.raises(ArgumentTypeError, match=wrong):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.django.projects import Project
+from tests.features.django.projects import Project
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import pytest
 from streamfw import App
 from streamfw.errors import BrokerRefused
 from streamfw.jobs import Jobs
-from tests.unit.jobs.kit import Detailed
+from tests.features.jobs.kit import Detailed
 
 from .conftest import HERE, only
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from tests.brokers.postgres.postgres_kit import kit
 from tests.helpers import eventually
-from tests.postgres.postgres_kit import kit
 
 from .conftest import HERE, SUPPORTED, cases_since
 

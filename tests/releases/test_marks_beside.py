@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.nats.kit import existing
-from tests.rabbit.detours import declare_loop
+from tests.brokers.nats.kit import existing
+from tests.brokers.rabbit.detours import declare_loop
 
 from .conftest import HERE, since
 from .marks_beside import MODES

@@ -6,8 +6,8 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.administration.stored_reports import read_stored_reports
+from tests.features.jobs.kit import store_url
 from tests.helpers import eventually
-from tests.unit.jobs.kit import store_url
 
 from .conftest import RELEASES
 

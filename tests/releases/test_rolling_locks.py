@@ -8,8 +8,8 @@ import pytest
 from streamfw.administration.depths import Depth
 from streamfw.administration.findings import finding_of
 from streamfw.observe.diagnosis import Diagnosis
-from tests.django.conftest import make_project  # noqa: F401, a fixture
-from tests.django.test_task_options import with_options
+from tests.features.django.conftest import make_project  # noqa: F401, a fixture
+from tests.features.django.test_task_options import with_options
 from tests.helpers import eventually_blocking
 
 from .conftest import repetition, since

@@ -7,13 +7,13 @@ from uuid import uuid4
 
 import pytest
 
-from tests.django.conftest import make_project as make_project
+from tests.brokers.kafka.consume.test_kafka_past import append, batches_in, segment
+from tests.brokers.postgres.wal import stopping
+from tests.brokers.postgres.wal.mirrors import Follower, drop_slots
+from tests.features.django.conftest import make_project as make_project
+from tests.features.sqs.kit import Server, bodies
 from tests.helpers import eventually_blocking
-from tests.kafka.consume.test_kafka_past import append, batches_in, segment
-from tests.postgres.wal import stopping
-from tests.postgres.wal.mirrors import Follower, drop_slots
 from tests.services.redis_cluster import own_cluster
-from tests.sqs.kit import Server, bodies
 
 from .conftest import HERE, OLDEST, cases_since, only, since
 

@@ -6,8 +6,8 @@ import shutil
 
 import pytest
 
-from tests.django.conftest import make_project
-from tests.django.test_admin import TASKS, WITH_ADMIN
+from tests.features.django.conftest import make_project
+from tests.features.django.test_admin import TASKS, WITH_ADMIN
 from tests.helpers import eventually_blocking
 
 from .conftest import only

@@ -24,7 +24,7 @@ from streamfw import App
 
 # At the end of the path, the repository does not hide the streamfw of a release.
 sys.path.append(str(Path(__file__).parents[2]))
-from tests.newcomer.blocks import Page
+from tests.manual.blocks import Page
 
 UNTITLED = "untitled_blocks"
 

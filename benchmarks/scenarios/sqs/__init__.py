@@ -17,9 +17,9 @@ from benchmarks.harness.loops import blocking
 from benchmarks.harness.proc import tree_cpu
 from benchmarks.peers.debezium.connect import running
 from benchmarks.scenarios.sqs.client import connected
+from tests.features.sqs.kit import Server
+from tests.features.sqs.sdks import class_path
 from tests.helpers import eventually_blocking
-from tests.sqs.kit import Server
-from tests.sqs.sdks import class_path
 
 __all__ = ["scenario"]
 

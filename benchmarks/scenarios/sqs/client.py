@@ -12,7 +12,7 @@ from hashlib import sha256
 
 import msgspec
 
-from tests.sqs.kit import KEY, SECRET
+from tests.features.sqs.kit import KEY, SECRET
 
 _SIGNED = "content-type;host;x-amz-date;x-amz-target"
 _LENGTH = re.compile(rb"content-length: *(\d+)", re.IGNORECASE)

@@ -21,7 +21,7 @@ from aiokafka import AIOKafkaProducer
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 
 from streamfw.integrations.sync import SyncApp
-from tests.sqs.sender import sqs_sender
+from tests.features.sqs.sender import sqs_sender
 
 from .ledger import OTHER_GROUP
 from .service import id_of

@@ -12,7 +12,7 @@ import msgspec
 import psutil
 
 from streamfw.brokerkit.leases.term import term_of
-from tests.dashboard.kit import visiting
+from tests.features.dashboard.kit import visiting
 
 from . import excuses, oracle
 from .cases import HALF_BROKEN

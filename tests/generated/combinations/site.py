@@ -15,7 +15,7 @@ import asyncpg
 from aiokafka.admin import AIOKafkaAdminClient
 
 from streamfw_postgres import PostgresBroker, migrate
-from tests.kafka.kafka_kit import login_url
+from tests.brokers.kafka.kafka_kit import login_url
 from tests.services import kafka, mysql, nats, postgres, rabbit, redis
 from tests.services.pgbouncer import pgbouncer
 from tests.services.proxy import Proxy

@@ -11,7 +11,7 @@ from django.test import Client
 from plan import QUEUES
 
 from streamfw.integrations.django import tasks
-from tests.dashboard.kit import visiting
+from tests.features.dashboard.kit import visiting
 
 
 def command(*words):

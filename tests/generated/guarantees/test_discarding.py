@@ -12,9 +12,9 @@ from streamfw.discarding import discard, purge
 from streamfw.errors import Unsupported
 from streamfw.jobs.sender import JobSender
 from streamfw.message import ERROR
+from tests.features.store.store_kit import collector
 from tests.generated.combinations.ledger import MAIN_GROUP
 from tests.helpers import eventually
-from tests.store.store_kit import collector
 
 from .cell import CELLS, ORDERED, cells, plan_of, refusal
 from .forms import LONG_SECONDS

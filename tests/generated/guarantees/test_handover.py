@@ -8,7 +8,7 @@ from .cell import ORDERED, cells
 from .forms import SHORT
 from .links import link_of
 
-# Clients of Kafka find its nodes by themselves, so tests/kafka cuts them off on a cluster with proxies.
+# Clients of Kafka find its nodes by themselves, so tests/brokers/kafka cuts them off on a cluster with proxies.
 CUT_OFF = [name for name in ORDERED if not name.startswith(("memory", "kafka", "stored_kafka"))]
 
 
@@ -80,7 +80,7 @@ async def test_a_process_that_is_cut_off_ends_its_handlers(cell):
 
 @cells("", [name for name in CUT_OFF if not name.startswith("sqlite")])
 async def test_they_end_before_a_waiting_process_begins(cell):
-    """The two processes race for a twentieth of a lease's term. tests/unit/brokerkit checks that time itself."""
+    """The two processes race for a twentieth of a lease's term. tests/core/brokerkit checks that time itself."""
     async with link_of(cell) as (link, start_behind_link):
         await start_behind_link(workers=4, lease=6 * SHORT)
         items = await held_at_work(cell, 4)

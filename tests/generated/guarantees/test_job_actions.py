@@ -6,7 +6,7 @@ from streamfw import App, subscriber
 from streamfw.contracts.administration import Administration
 from streamfw.dashboard import watcher
 from streamfw.jobs import Jobs
-from tests.dashboard.kit import links_of, text_of, visiting
+from tests.features.dashboard.kit import links_of, text_of, visiting
 from tests.helpers import eventually
 
 from .cell import cells

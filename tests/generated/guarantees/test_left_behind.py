@@ -17,9 +17,9 @@ from streamfw.broker import Subscription
 from streamfw.dashboard import watcher
 from streamfw_kafka import Topic
 from streamfw_postgres import Log
-from tests.dashboard.kit import text_of, visiting
+from tests.core.kept_broker import runner
+from tests.features.dashboard.kit import text_of, visiting
 from tests.helpers import eventually
-from tests.unit.kept_broker import runner
 
 from .cell import cells
 from .forms import FORMS

@@ -46,7 +46,7 @@ async def test_a_claim_whose_answer_is_lost_uses_no_attempt(cell):
 
 @cells("", ["mysql_own_lease-key"])
 async def test_a_lease_column_in_whole_seconds_returns_the_attempt_before_the_lease_ends(cell, request):
-    """Postgres compares times to find such a row, so tests/rows/test_coarse_leases.py stops its clocks."""
+    """Postgres compares times to find such a row, so tests/features/rows/test_coarse_leases.py stops its clocks."""
     request.getfixturevalue("mysql").sql("alter table job modify leased_until timestamp null")
     async with link_of(cell) as (link, start_behind_link):
         await start_behind_link(attempts=2, lease=9)

@@ -10,8 +10,8 @@ from streamfw import App, Limit, subscriber
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.engine.limits import reservations
 from streamfw.inbox import Inbox
+from tests.features.store.store_kit import Bare
 from tests.helpers import eventually
-from tests.store.store_kit import Bare
 
 from .cell import CELLS, cells
 from .forms import FORMS, SHORT

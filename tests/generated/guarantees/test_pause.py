@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw.administration import pausing
+from tests.core.kept_broker import runner
 from tests.generated.combinations.ledger import MAIN_GROUP
-from tests.unit.kept_broker import runner
 
 from .cell import CELLS, cells, plan_of
 from .forms import FORMS

@@ -15,9 +15,9 @@ import pytest
 from streamfw import App, subscriber
 from streamfw.errors import BrokerRefused, OutcomeUnknown, Unavailable
 from streamfw.outbox import Outbox
+from tests.features.store.store_kit import Bare
 from tests.helpers import eventually
 from tests.services.pgbouncer import pgbouncer
-from tests.store.store_kit import Bare
 
 from .cell import CELLS, cells
 from .forms import FORMS, LONG_SECONDS, TABLES, Site

@@ -16,9 +16,9 @@ from streamfw.dashboard import watcher
 from streamfw.dashboard.process_watcher import ThisProcess
 from streamfw.message import DUE
 from streamfw.util.clock import wall_time
-from tests.dashboard.kit import text_of, visiting
+from tests.core.kept_broker import runner
+from tests.features.dashboard.kit import text_of, visiting
 from tests.helpers import eventually
-from tests.unit.kept_broker import runner
 
 from .cell import cells
 from .forms import FORMS, LONG_SECONDS

@@ -7,9 +7,9 @@ from sqlalchemy import create_engine
 
 from streamfw import App, SharedCommit, subscriber
 from streamfw.orm.sqlalchemy import Sessions
-from tests.transactions.conftest import site  # noqa: F401
-from tests.transactions.layered import maker_of
-from tests.transactions.sites import AT_ONCE
+from tests.features.transactions.conftest import site  # noqa: F401
+from tests.features.transactions.layered import maker_of
+from tests.features.transactions.sites import AT_ONCE
 
 from .programs import OPENING_BALANCE, PAYMENTS, Base, Program, Shop, amount_of, generated
 

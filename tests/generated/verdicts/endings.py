@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import streamfw
-from tests.transactions.sites import Site
+from tests.features.transactions.sites import Site
 
 from .programs import Program
 from .running import Place, finished

@@ -17,8 +17,8 @@ from streamfw import App, Message, Reject
 from streamfw.jobs import JobFailed
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw.testing import TestApp
+from tests.features.transactions.sites import Site
 from tests.helpers import PATIENCE, eventually
-from tests.transactions.sites import Site
 
 from .model import Model, require, unfit_rejections
 from .programs import Order, Program

@@ -6,7 +6,7 @@ import secrets
 
 import pytest
 
-from tests.transactions.sites import Site
+from tests.features.transactions.sites import Site
 
 from .programs import generate
 from .running import Place, check

@@ -1,0 +1,44 @@
+"""Something else in the place of a handler, and a handler in the place of a name."""
+
+import json
+
+import pytest
+from pydantic import PostgresDsn
+
+from streamfw import App, Publisher, subscriber
+from streamfw.inbox import Inbox
+from streamfw.jobs import Jobs
+from streamfw.memory import MemoryBroker
+from tests.core.app.test_first_steps import mistakes
+
+
+@subscriber("orders")
+async def ship(order: int): ...
+
+
+@pytest.mark.parametrize(
+    ("given", "remedy"),
+    [
+        ("shop", "write App(.., name='shop')"),
+        ("postgres://me:secret@localhost/db", "write App(.., broker=..)"),
+        ("host=db password=secret", "write App(.., broker=..)"),
+        (PostgresDsn("postgresql://me:secret@localhost/db"), "write App(.., broker=..)"),
+        (MemoryBroker(), "write App(.., broker=..)"),
+        (Jobs("orders"), "write App(.., components=[..])"),
+        (Inbox(), "write App(.., middleware=[..])"),
+        (Publisher("receipts"), "write App(.., publishers=[..])"),
+        (json, "json is a module: give its handlers"),
+    ],
+)
+def test_a_positional_argument_of_the_app(given, remedy):
+    text = mistakes(App(given, ship))
+    assert remedy in text
+    assert "secret" not in text
+
+
+def test_jobs_of_a_handler():
+    def warnings(*names):
+        return App(ship, broker="memory://", components=[Jobs(*names)]).build().warnings
+
+    assert "Jobs('orders')" in mistakes(App(ship, components=[Jobs("ship")]))
+    assert warnings("orders", "ship") == warnings("of another app") == warnings(ship) == []

@@ -1,0 +1,1 @@
+from tests.brokers.sqlite.conftest import file  # noqa: F401

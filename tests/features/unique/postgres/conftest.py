@@ -1,0 +1,1 @@
+from tests.brokers.postgres.conftest import walks_count_as_quick  # noqa: F401

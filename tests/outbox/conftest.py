@@ -1,1 +1,0 @@
-from tests.sqlite.conftest import file  # noqa: F401
