@@ -1,14 +1,12 @@
 """Lends a connection of SQLAlchemy to the store for one transaction, and makes the handler's session parameter.
 
-The *store* is the database broker that runs a message's transaction. It sends ``BEGIN`` and ``COMMIT`` itself, directly
-on the driver's connection, so that its own statements and the handler's commit together. SQLAlchemy's transaction only
-mirrors that. A `SessionLoan` goes through these stages:
+The store sends ``BEGIN`` and ``COMMIT`` itself, directly on the driver's connection, so that its own statements and the
+handler's commit together. SQLAlchemy's transaction only mirrors that. A `SessionLoan` goes through these stages:
 
 - `open` takes a connection from the engine.
 - `call` runs a handler with a new session, whose ``commit()`` only flushes. One transaction can have several calls, and
   `forget_call` precedes the rollback of one.
-- `join` is called for each publish and each *step*, which is a function that the handler has passed to `after_commit`.
-  A rollback of the session must undo those too.
+- `join` is called for each publish and each step. A rollback of the session must undo those too.
 - `end` follows the store's commit or rollback. After a commit, it runs the sessions' ``after_commit`` listeners.
   `_successor` takes its place if the commit has begun the next transaction.
 """

@@ -1,8 +1,7 @@
 """Emulates separate transactions for several sessions within the one real transaction of a message.
 
-With ``Sessions(join=True)``, each session inside a handler has a *guest*, a connection that shares the real one. A
-guest's commit sends nothing, and its rollback returns to a savepoint. ``begin_nested()`` is a further *level* with the
-same rules.
+With ``Sessions(join=True)``, each session inside a handler has a guest. A guest's commit sends nothing, and its
+rollback returns to a savepoint. ``begin_nested()`` is a further level with the same rules.
 
 The difficulty is that a rollback to a savepoint undoes everything after it. For example, session A writes, the handler
 publishes, and A rolls back. That would also undo the publish. So the ledger lists the statements of all guests, and
@@ -11,11 +10,11 @@ counts every other use of the transaction, which it calls *foreign*. The rules a
 - A guest takes a savepoint before its first statement. Until the guest has written, it takes a new one whenever others
   have changed something.
 - If a rollback would also undo the work of others, it is not sent. That is harmless if the guest has not written.
-- If the guest has written, the ledger records a *refusal*, and the whole attempt fails.
+- If the guest has written, the ledger records a refusal, and the whole attempt fails.
 
-The `StatementWatch` observes the real transaction: it counts its `uses`, and lists its savepoints and the *steps* that
-run after its end. A *position* is a value of that counter, and orders the events. An `Effect` of `UNKNOWN` or above
-counts as a write. `STATE` and `LOCK` lie between a read and a write.
+The `StatementWatch` observes the real transaction: it counts its `uses`, and lists its savepoints and its steps. A
+sequence number is a value of that counter. An `Effect` of `UNKNOWN` or above counts as a write. `STATE` and `LOCK` lie
+between a read and a write.
 """
 
 from __future__ import annotations
