@@ -1,6 +1,10 @@
 """Testing: `TestApp` and `SyncTestApp` run an app in process, and `streamfw.testing.conformance` tests a broker.
 
 Everything is imported on first use, so that pytest's plugin costs nothing in other projects.
+
+A *test app* is a `TestApp` or a `SyncTestApp` that has been entered. The *sandbox* gives apps memory brokers during
+tests that use no test app. A *host* has open connections in one event loop, and runs a *copy* of each app that
+publishes there.
 """
 
 from __future__ import annotations

@@ -3,9 +3,8 @@
 Code under test may publish through an app that is not running, or through another app than the one being tested. Those
 messages must reach the test's brokers.
 
-A *host* has open connections in one event loop. For each app that publishes there, it runs a *copy* on those
-connections. The copy has the app's codec, middleware and components, but no subscribers, outbox relays or lifespan. So
-the app itself never starts, and stays free for a test app.
+A host runs a copy of the app on its connections. The copy has the app's codec, middleware and components, but no
+subscribers, outbox relays or lifespan. So the app itself never starts, and stays free for a test app.
 """
 
 from __future__ import annotations

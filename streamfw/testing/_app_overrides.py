@@ -2,7 +2,7 @@
 
 `TestApp` and the sandbox run the user's own `App` object, so they patch its private attributes with `override_app`. The
 "state" is what a lifespan yields for handlers. A test may give its own values instead, which `bind_state` passes to the
-handlers. The *sandbox* gives apps memory brokers during tests that use no test app.
+handlers.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Implements ``publish(.., using=connection)`` for the memory broker of a test.
 
-The *caller* is the database connection in ``using=``. In production, the message exists only if the caller commits. The
-memory broker imitates that as far as it can:
+In production, the message exists only if that connection, the caller, commits. The memory broker imitates that as far
+as it can:
 
 - Most connections do not report their commit, so the message is published at once.
 - A rollback of SQLAlchemy takes the message back. A handler that has got it meanwhile is not undone.

@@ -9,9 +9,7 @@ options that are meant for other brokers:
 
 Everything else is a mistake, reported at build.
 
-A *source object* is a broker's own description of what to subscribe to, such as a RabbitMQ queue with bindings, or a
-user's table (`QueueTable`). With the source object `Shared`, several processes share one partition of a log;
-`_memory_log` simulates that.
+`_memory_log` simulates the source object `Shared`, with which several processes share one partition of a log.
 """
 
 from __future__ import annotations

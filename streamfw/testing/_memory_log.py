@@ -1,8 +1,7 @@
 """A log and a journal in memory, so that `TestApp` can run the real shared reader.
 
 The shared reader lets several processes share one partition of a log, such as a Kafka topic. It reads the messages from
-a `ReadableLog`, and records its claims on them in a `Journal`. The journal is a numbered sequence of rows, with
-occasional *snapshots* of the state. A message's *address* is its index in the log.
+a `ReadableLog`, and records its claims on them in a `Journal`. Here, a message's address is its index in the log.
 
 The two contracts describe the methods in full.
 """

@@ -1,8 +1,7 @@
 """Finds the subscriptions that a published message reaches, without asking a server.
 
-A plain subscription gets every message with its name. A subscription may instead have a *source object*, the broker's
-own description of what to subscribe to. A `Routed` source object also selects messages, as a binding of RabbitMQ does.
-For a given name it returns a *route*, which is a condition on a message's key and headers.
+A plain subscription gets every message with its name. A `Routed` source object also selects messages, as a binding of
+RabbitMQ does. For a given name it returns a route: a condition on a message's key and headers.
 
 Tests evaluate the routes in process, to fill queues in memory and to know which subscribers a real broker will serve.
 """

@@ -4,12 +4,8 @@ The problem: code under test often publishes through an app that the test has no
 calls ``app.publish(..)``, and the app's broker is in the production database, although Django has switched to its test
 database. So while tests run, `App` asks this module where to publish, through `streamfw.app.sandbox`.
 
-Terms:
-- A *test app* is a `TestApp` or a `SyncTestApp` that has been entered.
-- A *host* has open connections in one event loop. For each app that publishes there, it runs a *copy* of the app on
-  those connections. A copy has no subscribers, and the app itself never starts.
-- A *web app* is an app without handlers, such as that of a service's web process. It is a *namesake* if it has the name
-  of the app under test.
+A *web app* is an app without handlers, such as that of a service's web process. It is a *namesake* if it has the name
+of the app under test.
 
 The rules, with the class that implements each:
 - `_TestAppHost`: inside a test app, all apps publish to the test app's brokers. A message goes to the broker for the

@@ -3,10 +3,9 @@
 A test publishes a message, and must wait for all its consequences before it asserts anything. No event announces that
 moment, so `WorkTracker` polls the app's state between iterations of the event loop.
 
-A *pump* is the loop of one subscriber, which fetches messages and runs their handlers. It is idle if all its messages
-wait for a retry, or behind a message that does. An app is *settled* if its pumps are idle, nothing is being published,
-and no broker has a message for its subscribers. The memory broker can be queried for such messages. For other brokers,
-`ExpectedMessages` derives them from the published messages and their outcomes.
+A pump is idle if all its messages wait for a retry, or behind a message that does. An app is *settled* if its pumps are
+idle, nothing is being published, and no broker has a message for its subscribers. The memory broker can be queried for
+such messages. For other brokers, `ExpectedMessages` derives them from the published messages and their outcomes.
 
 There are two ways to wait:
 - `until_settled` waits in real time until the app is settled.
@@ -393,9 +392,7 @@ def _count_active(pump: Pump) -> int:
 
 
 def _count_parked(pump: Pump) -> int:
-    """Return the number of messages that wait behind a running message of their *lane*, which is their key or
-    partition.
-    """
+    """Return the number of messages that wait behind a running message of their lane."""
     lanes = pump.lanes
     return sum(len(parked) for lane, parked in lanes.active.items() if parked and lane not in lanes.delayed_lanes)
 

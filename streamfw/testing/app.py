@@ -12,8 +12,7 @@ The parts that do this:
 - `VirtualClock` replaces the event loop's clock, so that `advance` can move it.
 - `HandlerFailures` keeps the errors of handlers until they are raised in the test.
 
-A *pump* is the loop of one subscriber, which fetches messages and runs their handlers. Its `PumpPlan` has the functions
-and limits that it uses.
+A pump's `PumpPlan` has the functions and limits that it uses.
 """
 
 from __future__ import annotations

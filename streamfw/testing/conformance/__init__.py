@@ -19,11 +19,14 @@ errors show no password).
 
 There are three levels. `SourceConformance` uses connections and sources directly. Start with it, because its failures
 are closest to their cause. `AppConformance` runs handlers in an `App`. `PromiseConformance` starts, stops and kills
-processes, and checks the *promises*: the guarantees in `PROMISES`, such as at-least-once delivery. It leaves out those
+processes, and checks the promises: the guarantees in `PROMISES`, such as at-least-once delivery. It leaves out those
 from which the broker declares an exemption. `BrokerConformance` is all three.
 
 If a broker declares that it lacks something, a test checks what the contract says for that case: it is refused, or the
 runtime provides it. A test of the missing feature itself then ends as skipped, and ``pytest -rs`` shows the reason.
+
+A *suite* is the test class of one broker. A *cut* breaks every connection, by the suite's hook `interrupt`. A
+*takeover* is the move of a dead process's messages to another process, typically after their lease has expired.
 """
 
 from __future__ import annotations

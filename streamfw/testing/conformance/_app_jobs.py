@@ -1,10 +1,10 @@
 """Conformance tests of jobs: of the `JobStore` contract, and of apps that keep a record of each job.
 
-A *job* is a message whose state and result are stored in a `Record`. The positional arguments of a record are its key,
-the queue's name, the state and the *round*, a number that rises when an ended job is requeued. `keep` is the number of
-seconds until `prune` may remove the record. Without `keep`, it stays until its set is closed.
+The positional arguments of a record are its key, the queue's name, the state and the round, which rises when an ended
+job is requeued. `keep` is the number of seconds until `prune` may remove the record. Without `keep`, it stays until its
+set is closed.
 
-A *set* is a group of jobs, its members, whose records have the set's key as their `tag`.
+The records of a set's members have the set's key as their `tag`.
 
 `add` writes only records with new keys. `put` also overwrites a record that has not ended, or has a lower round. Both
 return the keys that they have written, and `put` maps each key to its stored tag.

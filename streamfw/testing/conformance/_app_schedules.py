@@ -1,6 +1,6 @@
 """Conformance test of schedules (`every`). A broker that stores no schedules refuses them at build.
 
-A *firing* is one run of a schedule. An app on ``self.another(broker)`` plays a second process.
+An app on ``self.another(broker)`` plays a second process.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Conformance tests of a broker as a store: for an inbox, an outbox, and the transactions of other brokers' handlers.
 
-If the broker lacks the contract for one of these, the build must refuse it, and the test then ends as skipped. The
-*inbox* skips duplicate messages, and a *mark* is its record that a message was handled. The *outbox* stores a handler's
-publishes in the handler's transaction, and forwards them after the commit.
+If the broker lacks the contract for one of these, the build must refuse it, and the test then ends as skipped.
 """
 
 from __future__ import annotations

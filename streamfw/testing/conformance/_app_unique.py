@@ -1,8 +1,8 @@
 """Conformance tests of unique messages, cancelling and rescheduling. A broker without `UniqueMessages` refuses them.
 
-At most one message with a given *unique key* waits in a queue. In ``publish_unique(name, payload, unique_key)``,
-`if_waiting` says what happens to a second one: by default the first is kept. `AppKit.until` waits for a condition, and
-`AppKit.still` asserts that no further message arrives.
+In ``publish_unique(name, payload, unique_key)``, `if_waiting` says what happens if a message with that key waits
+already: by default the first is kept. `AppKit.until` waits for a condition, and `AppKit.still` asserts that no further
+message arrives.
 """
 
 from __future__ import annotations

@@ -1,9 +1,5 @@
 """Conformance tests of a `JournalStore`.
 
-Several processes can share the reading of one log. They agree on who handles which message by appending their claims to
-a *journal*, an append-only list of rows in a store. A journal also keeps snapshots of the state up to a row, so that
-older rows can be deleted.
-
 A position in a journal is a pair: `seen` is the number of a row, and `stamp` is its time.
 ``exchange(seen, stamp, row)`` appends `row` unless it is None, and returns the *tail*, which is the rows after that
 position. It returns None if the journal lacks the position. ``snapshots()`` returns (seen, stamp, data) of each

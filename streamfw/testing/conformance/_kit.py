@@ -1,8 +1,6 @@
 """The base of all conformance tests: the hooks that a broker's suite overrides, and helpers for the tests.
 
-A *suite* is the test class of one broker. A *source* is the object from which a subscriber fetches deliveries, and to
-which it reports their outcomes (it *settles* them). A `Member` is one source that a test drives by hand, in the place
-of a process of a group.
+A `Member` is one source that a test drives by hand, in the place of a process of a group.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Conformance tests of stopping, flushing and closing sources and connections, and of broken connections.
 
 ``self.member(broker, name)`` opens a connection with one source, like one process of a group. ``self.another(broker)``
-is the broker as a second process configures it. A *cut* breaks every connection, by the suite's hook
-`ConformanceKit.interrupt`.
+is the broker as a second process configures it.
 
 `Member.take` fetches a number of deliveries, and `Member.poll` fetches once. `self.patience` is the wait for something
 that must come, and `self.quiet` the wait for something that must not.

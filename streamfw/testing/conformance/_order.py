@@ -1,8 +1,7 @@
 """Conformance tests of ordering by key or by partition, over all members of a group.
 
 A `Member` is a connection with one source, like one process of the group. Its `take` fetches a number of deliveries,
-and its `poll` fetches once. A delivery's *lane* stands for its key or partition: the runtime runs the deliveries of one
-lane one after another.
+and its `poll` fetches once.
 """
 
 from __future__ import annotations

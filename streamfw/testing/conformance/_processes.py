@@ -1,7 +1,7 @@
 """Starts the worker processes of the promise tests, which check a broker's guarantees by stopping and killing
 processes.
 
-Each process runs a *plan*, a picklable object with a method ``serve`` (`Servable`). `launcher` yields the function that
+Each process runs a plan: a picklable object with a method ``serve`` (`Servable`). `launcher` yields the function that
 starts such a process, in one of two ways:
 - On Linux, a *fork server* does it. That is a helper process that has imported streamfw, so each of its forks starts in
   milliseconds.

@@ -1,9 +1,7 @@
 """The base of the promise tests: their hooks, the decorator `Check`, and the fixture ``cell``.
 
-A *promise* is a guarantee that `PROMISES` lists, such as at-least-once delivery. A broker may declare exemptions, which
-are promises that it does not keep. A *suite* is the test class of one broker. Each test runs twice, unordered and
-ordered by key, and gets a `Cell`, which starts and kills worker processes. A *plan* (`ProcessPlan`) is the picklable
-description of one such process.
+Each test runs twice, unordered and ordered by key, and gets a `Cell`, which starts and kills worker processes. A
+`ProcessPlan` is the picklable description of one such process.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ names. The second argument of `Cell.item` lists what the handler does at each de
 `Cell.open_gate`, "pause" asks for a retry in a second, "nap" sleeps briefly, and "pass" returns. "kill" kills the
 process, so such an item is a poison message, or *killer*.
 
-A *takeover* is the move of a dead process's messages to another process, typically after their lease has expired. Of
-the options of a process, `lease` is in seconds, and ``static=True`` lets it replace a killed process at once, as a
+Of the options of a process, `lease` is in seconds, and ``static=True`` lets it replace a killed process at once, as a
 static member of a Kafka group does. `Cell.begins` lists the starts of an item's handler.
 """
 

@@ -1,7 +1,6 @@
 """Conformance tests of the promises about who owns a message: a dead process loses it, and a live one keeps it.
 
-The tests cannot know a broker's lease, so they measure the *takeover*: the time until the message of a killed process
-is delivered to another one.
+The tests cannot know a broker's lease, so they measure how long a takeover lasts.
 
 Each test gets a `Cell`, which starts and kills worker processes, publishes items, and judges the promise that `Check`
 names. The second argument of `Cell.item` lists what the handler does at each delivery. "hold" blocks until

@@ -4,9 +4,8 @@ Each test gets a `Cell`, which starts and kills worker processes, publishes item
 names. The second argument of `Cell.item` lists what the handler does at each delivery. "hold" blocks, "pause" asks for
 a retry in a second, "fail" raises an error, "drop" raises `Drop`, and "pass" returns.
 
-A *promise* is a guarantee in `PROMISES`, and `Cell.keeps` says whether the broker makes it. `Cell.register` creates the
-group without leaving a process, so that messages wait. `Cell.attempts` lists the attempt number of each delivery of an
-item.
+`Cell.keeps` says whether the broker makes a promise. `Cell.register` creates the group without leaving a process, so
+that messages wait. `Cell.attempts` lists the attempt number of each delivery of an item.
 """
 
 from __future__ import annotations

@@ -5,9 +5,9 @@ names. The second argument of `Cell.item` lists what the handler does at each de
 `Cell.open_gate`, "nap" sleeps briefly, and "pass" returns. "fail" raises an error, "pause" asks for a retry in a
 second, and "wait" for one that no test outlasts.
 
-A *promise* is a guarantee in `PROMISES`, and `Cell.keeps` says whether the broker makes it. Two are easy to confuse.
-"processes share" says that all processes of a group work at the same time. "free process" says that an idle process
-gets the messages that wait behind a slow handler. `Cell.judge_soon` waits for a condition that a promise implies.
+`Cell.keeps` says whether the broker makes a promise. Two are easy to confuse. "processes share" says that all processes
+of a group work at the same time. "free process" says that an idle process gets the messages that wait behind a slow
+handler. `Cell.judge_soon` waits for a condition that a promise implies.
 """
 
 from __future__ import annotations

@@ -5,10 +5,10 @@ names. The second argument of `Cell.item` lists what the handler does at each de
 second. "wait" raises an error whose retry no test outlasts, and "scatter" asks for such a retry with a random delay.
 "hold" blocks.
 
-A *promise* is a guarantee in `PROMISES`, and `Cell.keeps` says whether the broker makes it. `Cell.until_ended` waits
-until an item's handler has returned or raised. `Cell.fence` waits until all messages that were due have been fetched.
-`Cell.until_state` waits until a process's health reports a state, with the given words in its reason. The state is
-"held" if messages wait behind the retry of their key.
+`Cell.keeps` says whether the broker makes a promise. `Cell.until_ended` waits until an item's handler has returned or
+raised. `Cell.fence` waits until all messages that were due have been fetched. `Cell.until_state` waits until a
+process's health reports a state, with the given words in its reason. The state is "held" if messages wait behind the
+retry of their key.
 """
 
 from __future__ import annotations

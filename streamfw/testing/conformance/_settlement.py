@@ -4,9 +4,7 @@
 a number of deliveries. ``self.another(broker)`` is the broker as a second process configures it. `needs` skips a test
 if the broker lacks a feature.
 
-To *settle* a delivery is to tell the broker its outcome. `Member.settle` returns the errors, so an empty list means
-success. A *release* gives a message back without counting an attempt. A *cut* (``self.interrupt``) breaks every
-connection.
+`Member.settle` returns the errors, so an empty list means success.
 """
 
 from __future__ import annotations
