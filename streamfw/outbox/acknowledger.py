@@ -1,13 +1,9 @@
 """The subscriber's side of `Tracked`: removes finished messages from the store, and skips their copies.
 
-`Tracked` keeps each published message in a database, the *store*, and sends it again every `again` seconds until a
-subscriber has finished it. So one *publish* can have several *sends*. Each send has its own *label*, which is empty for
-a prompt first send. Once one send has finished, the others are *copies*, which must not run.
-
 `Acknowledger.handle` wraps each call of a handler:
 
 - Before the call, it filters out the copies. `FinishedPublishes` knows which send has finished a publish, from memory
-  or from a *mark* in the store.
+  or from a mark in the store.
 - After a success, it records the send as finished and queues a removal.
 - The background task `run` writes the marks in batches, and then deletes the stored messages.
 

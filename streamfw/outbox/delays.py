@@ -1,7 +1,7 @@
 """Shortens the delay of an outbox's message by the time that it has waited there, without changing the order of its
 key.
 
-A broker starts a delay only when the *relay* forwards the message to it. So a message with a delay of 60 s that has
+A broker starts a delay only when the relay forwards the message to it. So a message with a delay of 60 s that has
 waited 20 s in the outbox should be sent with a delay of 40 s. The 20 s are its *cut*.
 
 But a broker may round a delay up, by as much as `_LEAD_SECONDS`. If a message got a larger cut than the previous

@@ -1,14 +1,14 @@
 """Makes an outbox relay that cannot reach its broker leave its messages to a relay that can.
 
-A *relay* forwards the rows of an outbox from a database, the *store*, to a broker. Several processes each run a relay,
-and share the message keys. If only one of them is cut off from the broker, its keys would be stuck.
+Several processes each run a relay, and share the message keys. If only one of them is cut off from the broker, its keys
+would be stuck.
 
 Each relay that has no sign of an outage renews a *heartbeat* in the store. That is a lease (`HeldRows.take_turn`) whose
 token all relays share. `poll` moves a relay through these states:
 
 - Healthy: it renews the heartbeat.
 - Cut off: it ends the heartbeat. If it finds the heartbeat again at a later poll, another relay must have renewed it.
-- *Standby*: its running calls are ended, and its subscribers close their sources, which releases their keys.
+- Standby: its running calls are ended, and its subscribers close their sources, which releases their keys.
 
 It leaves standby when its broker passes a health check, or when the heartbeat is gone. So a single relay never goes
 into standby, and neither do relays that are all cut off. A broker may pass the check and still take no messages from

@@ -1,11 +1,8 @@
 """Remembers which tracked messages a subscriber has finished, so that their copies do not run.
 
-`Tracked` sends a stored message again until a subscriber has finished it. So one *publish* can have several *sends*,
-each with its own *label*. A prompt first send has an empty label.
-
-When a send finishes, a *mark* with its label is written to the store; see `streamfw.inbox.publish_marks`. Until then it
-is only recorded in memory. Only sends with another label count as *copies*, and are skipped. So the marks never hide
-what the broker or an operator repeats: a retry, a redelivery after a crash, a requeued dead letter or a seek. That also
+When a send finishes, a mark with its label is written to the store; see `streamfw.inbox.publish_marks`. Until then it
+is only recorded in memory. Only sends with another label count as copies, and are skipped. So the marks never hide what
+the broker or an operator repeats: a retry, a redelivery after a crash, a requeued dead letter or a seek. That also
 makes it safe to mark a dead letter before the broker has stored it.
 
 `Acknowledger` decides when to use the store. For an ordered subscriber, every message is looked up, because even the

@@ -1,8 +1,7 @@
-"""Decides when a relay retries a *name* (a topic or queue) whose outbox rows the broker has refused. No I/O.
+"""Decides when a relay retries a name whose outbox rows the broker has refused. No I/O.
 
-A *relay* forwards the rows of an outbox to a broker. If the broker refuses a name, for example because the topic is
-missing, its rows are *held* in a queue of their own; see `held_queues`. One refusal stands for all rows of its name, so
-only the oldest row is tried again, with a backoff.
+If the broker refuses a name, for example because the topic is missing, its rows are set aside in a queue of their own;
+see `held_queues`. One refusal stands for all rows of its name, so only the oldest row is tried again, with a backoff.
 
 A name is *open*, so that its rows may be tried, while no refusal stands or its retry is due. A refusal ends when a row
 is accepted. It also ends when the oldest row has gone, because another relay may be sending the rows.

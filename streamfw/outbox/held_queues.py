@@ -1,12 +1,12 @@
-"""Retries the outbox rows that a broker has refused because of their *name*, which is their topic or queue.
+"""Retries the outbox rows that a broker has refused because of their name.
 
-A *relay* forwards the rows of an outbox to its *target*, the address of a broker. It keeps the order of each key. So if
-one topic is missing, its refused row would block the rows of the same key for all other topics. To avoid that, the
-relay moves the row to a *held queue*, one for each target and name. Later rows of that name and key follow it there.
+A relay keeps the order of each key. So if one topic is missing, its refused row would block the rows of the same key
+for all other topics. To avoid that, the relay moves the row to a held queue, one for each target and name. Later rows
+of that name and key follow it there.
 
 Held queues have no subscriber, because a store may give a key to the same process for ever, and that process may lack
 the permission to publish. Instead, every relay of the target runs a `HeldRowSender`, which scans them, the oldest row
-first. A *turn* is a lease in the store, by which only one relay sends at a time.
+first. Only one relay sends at a time, under a lock in the store that expires.
 
 Each name has a second held queue, whose rows are called *left*. It preserves the order of a key across names: all later
 rows of a left row's key follow it, whatever their names. It is used in two cases:

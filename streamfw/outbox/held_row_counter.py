@@ -1,4 +1,4 @@
-"""Keeps an approximate count of the outbox rows that the broker has refused, which wait in *held* queues.
+"""Keeps an approximate count of the outbox rows that are set aside.
 
 A full count for each new row would be too slow. So the count is incremental: it adds the rows with higher ids than
 before, and subtracts the rows that this relay removes. That misses rows that commit late with a lower id, and the

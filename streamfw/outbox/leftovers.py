@@ -1,7 +1,7 @@
 """Reports outbox rows that are stranded after an app has made its database its default broker.
 
-Before the change, the app published to another broker through an outbox, and a *relay* forwarded the rows. Now it has
-no relay. Rows that are still stored for the former broker would wait unnoticed.
+Before the change, the app published to another broker through an outbox, and a relay forwarded the rows. Now it has no
+relay. Rows that are still stored for the former broker would wait unnoticed.
 """
 
 from __future__ import annotations

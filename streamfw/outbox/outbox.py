@@ -7,11 +7,9 @@ Theory of operation
 
         handler, in a transaction --publish--> outbox.events (Postgres) --relay--> events (Kafka)
 
-    A *relay* is the subscriber that forwards the rows. See `relay` for the second step, and `ownership` for several
-    apps on one store.
+    See `relay` for the second step, and `ownership` for several apps on one store.
 
-`row_of` turns a message into a row, and `restore_message` turns it back. The *store* is the app's database. The
-*origin* of a row is the app that stored it, with the address of its broker.
+`row_of` turns a message into a row, and `restore_message` turns it back.
 """
 
 from __future__ import annotations
@@ -214,8 +212,8 @@ def row_of(
 
     - `waiting`: the row itself will wait in the store with the message's delay and unique key; see `waiting_messages`.
       Otherwise a unique message raises `Rejected`, because only the broker knows whether it is a duplicate.
-    - `stamped`: give the message a *stamp*, a value that identifies this publish. If the broker is a database, its
-      transactional handlers recognise a repeated send by it.
+    - `stamped`: give the message a stamp. If the broker is a database, its transactional handlers recognise a repeated
+      send by it.
     """
     if message.unique is not None and not waiting:
         reason = "a unique message cannot go through the outbox: set `store`, or publish it outside of the transaction"

@@ -1,10 +1,9 @@
-"""Decides which relay sends a stored message, when several apps share one outbox database (the *store*).
+"""Decides which relay sends a stored message, when several apps share one outbox database.
 
-A *relay* forwards the messages of an outbox to its *target*, the address of a broker. Two apps may both call their
-broker ``default``, but mean different servers. So each row records its `Origin`, and the table ``relay`` lists the
-known relays. A message at the wrong broker cannot be taken back, so in doubt it waits.
+Two apps may both call their broker ``default``, but mean different servers. So each row records its `Origin`, and the
+table ``relay`` lists the known relays. A message at the wrong broker cannot be taken back, so in doubt it waits.
 
-- `owners_of` returns the relays whose target, or one of whose *aliases*, matches the origin.
+- `owners_of` returns a row's *owners*: the relays whose target, or one of whose *aliases*, matches the origin.
 - If relays subscribe in several groups, each group gets a copy of every row. `skip_from_time` decides which copy is
   sent.
 

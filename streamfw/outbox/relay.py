@@ -1,17 +1,17 @@
 """The relay of an outbox, which forwards stored messages to their broker.
 
-It is an ordinary batch subscriber of the app's database, the *store*, in order by key. It publishes each batch of rows
-to the broker, and acknowledges the rows that the broker has accepted. If it dies in between, they are published again,
-with the same message id.
+It is an ordinary batch subscriber of the app's store, in order by key. It publishes each batch of rows to the broker,
+and acknowledges the rows that the broker has accepted. If it dies in between, they are published again, with the same
+message id.
 
 Three complications each have a helper:
 
-- Several apps may share the outbox. All store into one *common queue*, and each *target* (the address of a broker) also
-  has a queue of its own. The `RowRouter` decides whether this relay sends a row, or moves it to another target's queue.
-- The broker may refuse a topic or queue. Such rows move to *held* queues, so that they do not block others. The
-  `HeldRowSender` retries them.
+- Several apps may share the outbox. The `RowRouter` decides whether this relay sends a row, or moves it to another
+  target's queue.
+- The broker may refuse a topic or queue. Such rows are set aside, so that they do not block others. The `HeldRowSender`
+  retries them.
 - This process may be cut off from the broker while others are not. The `RelayFailover` then puts the relay into
-  *standby*, in which it leaves its rows to them.
+  standby, in which it leaves its rows to them.
 
 With `emit`, the common queue is Postgres's write-ahead log instead of a table.
 """

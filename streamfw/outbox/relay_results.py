@@ -1,7 +1,4 @@
-"""What a relay decides for each row of its batch, and the outcome that follows from it.
-
-A *relay* is the subscriber that takes rows from the outbox and publishes them to their broker.
-"""
+"""What a relay decides for each row of its batch, and the outcome that follows from it."""
 
 from __future__ import annotations
 

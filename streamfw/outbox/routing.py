@@ -1,16 +1,15 @@
 """Decides which relay sends each row of an outbox, when several apps share the outbox's database.
 
-A *relay* forwards the rows of an outbox to its *target*, the address of a broker. Suppose that two apps share one
-database, and each calls its own Kafka cluster ``default``. Both store their rows in ``outbox.default``, so a publish
-needs no look-up. But then either relay may fetch a row for the other cluster. So each row records the app and the
-target that it was published for (its `Origin`). The relays that may send it are its *owners*; see ``ownership.py``.
+Suppose that two apps share one database, and each calls its own Kafka cluster ``default``. Both store their rows in
+``outbox.default``, so a publish needs no look-up. But then either relay may fetch a row for the other cluster. So each
+row records its `Origin`. The relays that may send it are its owners; see ``ownership.py``.
 
 A row waits in one of three kinds of queues:
 
-- The *common queue*, ``outbox.<broker>``, in which all apps store their rows.
-- A *target queue*, ``outbox.<broker>.to-<digest>``. Each target has one, which only its relays read.
-- A *held queue*, for rows that the broker has refused. Its name begins with that of the target queue.
-  ``held_queues.py`` retries these rows.
+- The common queue, ``outbox.<broker>``, in which all apps store their rows.
+- A target queue, ``outbox.<broker>.to-<digest>``. Each target has one, which only its relays read.
+- A held queue, for rows that the broker has refused. Its name begins with that of the target queue. ``held_queues.py``
+  retries these rows.
 
 A relay that fetches a row from the common queue does one of the following:
 
@@ -28,7 +27,7 @@ There are three special cases:
 - If relays read the common queue in several consumer groups, each group gets a copy of every row. The owner's group
   decides which copy is sent. If no owner is known yet, each group moves its copy and records its group name in the
   header `SORTED_HEADER`. `is_duplicate` reads that header later, to detect the extra copies.
-- A relay that cannot reach its broker goes into *standby*, and leaves its rows to other owners, its substitutes; see
+- A relay that cannot reach its broker goes into standby, and leaves its rows to other owners, its substitutes; see
   ``failover.py``.
 """
 

@@ -1,7 +1,7 @@
-"""Keeps delayed and unique messages in the app's database (its *store*), for brokers that cannot do that themselves.
+"""Keeps delayed and unique messages in the app's store, for brokers that cannot do that themselves.
 
-Such a message becomes a row of the outbox that is itself delayed or unique. So the *relay*, which forwards rows to
-their broker, gets it only when it is due, and the store's own `cancel` and `reschedule` work on it.
+Such a message becomes a row of the outbox that is itself delayed or unique. So the relay gets it only when it is due,
+and the store's own `cancel` and `reschedule` work on it.
 
 All names and apps share the outbox's queue. So the row's id and unique key get a prefix, a hash of the broker's address
 and the message's name, as in ``3fa2c1d09b7e:order-17``. For other addresses of the same broker, see `addresses`.
