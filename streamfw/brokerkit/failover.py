@@ -1,11 +1,10 @@
 """Detects a failover, so that sources forget what they knew about their server.
 
 Theory of operation
-    A *source* is the object that fetches and settles one subscriber's messages. A broken connection is replaced within
-    the call that meets it, so the source may see no error in a failover. The new server can lack the last commits, and
-    then gives the ids of the lost rows and groups to new ones. So `ServerWatch` checks each new connection before its
-    first statement. If an earlier connection was lost, or the server has another identity, it notifies all sources.
-    They then start over; see `leases.reconnection`.
+    A broken connection is replaced within the call that meets it, so a source may see no error in a failover. The new
+    server can lack the last commits, and then gives the ids of the lost rows and groups to new ones. So `ServerWatch`
+    checks each new connection before its first statement. If an earlier connection was lost, or the server has another
+    identity, it notifies all sources. They then start over; see `leases.reconnection`.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ The column also stores two facts about the row as extra headers: the last error 
 at which a run was interrupted, which is 0 after an uncounted retry without an error. `decode` leaves both out, so
 handlers never see them.
 
-A *marker* is a header's name as it appears in the JSON. Searching the bytes for it is much cheaper than decoding them.
+Searching the bytes for a header's name as it appears in the JSON, its marker, is much cheaper than decoding them.
 """
 
 from __future__ import annotations

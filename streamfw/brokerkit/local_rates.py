@@ -1,8 +1,8 @@
 """Stores the rates of limits in memory, for the memory broker and for limits that are shared only within a process.
 
-It does in memory what a database does for a rate over several processes. A *member* is one user of a rate, such as a
-subscriber. It sends a `RateClaim` with its own recent starts and the number of further starts that it wants. It is
-granted what the other members leave of the rate.
+It does in memory what a database does for a rate over several processes. Each user of a rate, such as a subscriber,
+sends a `RateClaim` with its own recent starts and the number of further starts that it wants. It is granted what the
+other users leave of the rate.
 """
 
 from __future__ import annotations

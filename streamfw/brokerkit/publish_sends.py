@@ -1,6 +1,6 @@
 """The marks by which a database tells a relay's copy from a new publish.
 
-A *stamp* identifies one publish, and a *label* one send of it. `streamfw.inbox.publish_marks` explains their use.
+`streamfw.inbox.publish_marks` explains the use of stamps and labels.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _COMMON_TAG: Final = 1  # the tag that every mark has
 class PublishSend(NamedTuple):
     """One send of a publish.
 
-    The store has one mark for the publish, with a set of integer *tags*: `_COMMON_TAG`, and a hash of the label of each
+    The store has one mark for the publish, with a set of integer tags: `_COMMON_TAG`, and a hash of the label of each
     send that was seen. A `MarkId` searches for its `tag`, and adding it stores both its `tag` and its `content`.
     """
 

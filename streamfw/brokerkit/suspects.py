@@ -6,12 +6,12 @@ caused it. So messages that were in several crashes run in smaller and smaller g
 alone.
 
 For example, a subscriber has ``attempts=3``, and its workers can take 64 messages. The handler of order 17 kills the
-process. The *source*, the back end's object that fetches messages, keeps one number for each message: `recovered`.
+process. The source keeps one number for each message: `recovered`.
 
 1. Order 17 crashes the process. It comes back with `recovered` 1, and so do the other messages that the process had.
    The source now delivers only what the workers can start at once, so the next crash counts only for handlers that ran.
-2. It crashes again, and comes back with 2. That makes it a *suspect*: all other handlers of the process are stopped
-   while it runs, and it runs in a group of at most 8 suspects, an eighth of 64.
+2. It crashes again, and comes back with 2. That makes it a suspect: all other handlers of the process are stopped while
+   it runs, and it runs in a group of at most 8 suspects, an eighth of 64.
 3. It crashes again, and comes back with 3. The group shrinks to an eighth again, so order 17 runs alone. Its attempts
    are used up, but nothing proves yet that it is the cause. Before it starts, the source adds `ALONE` and stores 103.
 4. It crashes again, and comes back with 104: four crashes, and it was alone in the last one. With that proof, and
@@ -24,7 +24,7 @@ the count. With ``dead_letter=None`` there is no such limit, because it would di
 So no message is lost for another's crash, but crashes can cost deliveries beyond `attempts`. An orderly stop is no
 crash. `recovered` is the count of crashes plus a *level*, which `mark` sets: 0, `ALONE` (100) or `SURVIVED` (1000).
 
-The other handlers cannot be stopped for ever, so the story can take other turns:
+The other handlers cannot be stopped for ever, so the story can go other ways:
 - Order 17 still runs after `ISOLATION_SECONDS`, or waits for a reply or for the limit of its key. The source stores
   1003 (`SURVIVED`) in place of 103, and the others run again. A crash then proves nothing. Next time, the order stays
   alone for up to `LONG_ISOLATION_SECONDS`. Reply queues are never stopped, because a suspect may wait for a reply.
@@ -42,8 +42,7 @@ Before a source delivers a message, it takes these steps:
 3. The isolator calls the source's `Evidence`. The source stores ``mark(recovered, ALONE)`` when `note_begin` says that
    a suspect is alone, and ``mark(recovered, SURVIVED)`` when `note_end` says that it has survived.
 
-A *pump* is the loop of one subscriber, which runs its handlers. `Solo` is the app-wide lock by which one pump stops all
-others.
+`Solo` is the app-wide lock by which one pump stops all others.
 """
 
 from __future__ import annotations

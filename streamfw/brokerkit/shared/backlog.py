@@ -1,17 +1,15 @@
 """The waiting messages of a shared reader's group, by key. A part of the state machine in `state_machine.py`.
 
-The shared reader lets many processes claim single messages from a log, as from a queue. Each process has a copy of this
-index of the messages that can be claimed. A claimed message is *leased*.
+Each process has a copy of this index of the messages that can be claimed.
 
-A message is known only by its *address*: an integer with the partition in its high bits and the offset in the low
-`OFFSET_BITS`. A key is known by its hash, whose low bits are the partition (`hash % PARTITIONS`). A `Scan` is a request
-that indexes a range of the log: it brings the hash and the address of each record.
+An address has the partition in its high bits and the offset in the low `OFFSET_BITS`. A key is known by its hash, whose
+low bits are the partition (`hash % PARTITIONS`). A `Scan` is a request that indexes a range of the log: it brings the
+hash and the address of each record.
 
-Each key *lists* its waiting addresses in order. Keys that have a claimable message take turns in a round-robin queue.
-An ordered claim *locks* a key, so that no other claim gets its later messages.
+Each key lists its waiting addresses in order. Keys that have a claimable message are served in rounds.
 
-A key with `GroupLimits.share` waiting messages is *parked*: scans only count its further messages, and go on for the
-other keys. A `Refill` request lists them later. So a flood in one key costs constant memory and delays no other key.
+A key with `GroupLimits.share` waiting messages is parked, and scans go on for the other keys. A `Refill` request lists
+its further messages later. So a flood in one key costs constant memory and delays no other key.
 """
 
 from __future__ import annotations

@@ -1,10 +1,6 @@
 """Removes messages of a shared reader's group, for the commands that purge a group or discard one message.
 
-The shared reader uses a log as a queue. A group's state says which messages wait and which are claimed (*leased*). It
-changes only by requests that are appended to the group's *journal*, and each process applies these to its copy, a
-`Replica`. An *address* is a record's partition and offset in one integer. A message is *listed* once its address is in
-that state. Two kinds of waiting messages are not listed: those that no scan has reached, and those of a *parked* key,
-which has too many.
+Two kinds of waiting messages are not listed: those that no scan has reached, and those of a parked key.
 
 The processes may run different releases, so this module writes only requests that every release knows:
 

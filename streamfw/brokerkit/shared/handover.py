@@ -1,8 +1,7 @@
 """Lets a shared reader's group continue from a position that is stored elsewhere, so that finished messages do not come
 again.
 
-The shared reader uses a log as a queue. It keeps a group's state as a *journal* of requests in a store, which each
-process applies to its copy, a `Replica`. This module moves that state forward in three cases:
+This module moves a group's state forward in three cases:
 
 - The group has read the log in another way before, such as in a consumer group of Kafka (`take_over_positions`). A
   reader merges all such positions before its first claim. A message is finished if any of them says so, so a repeat
@@ -14,8 +13,7 @@ process applies to its copy, a `Replica`. This module moves that state forward i
 
 A position in one partition is a `Progress`: the first unfinished address, and from there one digit per offset. "0" is a
 finished message and "1" an unfinished one. For example, `Progress(5, "110")` says that offsets up to 4 and offset 7 are
-finished, and all others are not. An *address* is a partition and an offset in one integer, and `address >> OFFSET_BITS`
-is the partition. An *epoch* tells a log from an earlier log of the same name.
+finished, and all others are not. `address >> OFFSET_BITS` is an address's partition.
 """
 
 from __future__ import annotations
@@ -70,8 +68,8 @@ def merge_progress(*progresses: Progress) -> Progress:
 def progress_of(machine: StateMachine, window: int = PROGRESS_WINDOW) -> dict[int, Progress]:
     """Return the progress of each partition, with at most `window` digits.
 
-    The digits end where the index ends, or earlier at a *parked* key. Such a key has so many waiting messages that the
-    addresses of its further messages are not known.
+    The digits end where the index ends, or earlier at a parked key, because the addresses of its further messages are
+    not known.
     """
     # Step 1: find up to which address the state of each partition is known.
     ends = dict(machine.backlog.scanned)

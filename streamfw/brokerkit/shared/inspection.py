@@ -1,12 +1,11 @@
 """Reads the counts and the waiting messages of a shared reader's group, for commands and the dashboard.
 
-The shared reader uses a log as a queue, and keeps a group's state as a journal in a store. The functions here combine a
-`Replica`, which holds that state as loaded from the journal, with reads of the log. They never write to the journal.
+The functions here combine a `Replica`, as loaded from the journal, with reads of the log. They never write to the
+journal.
 
-- An *address* is a record's partition and offset in one integer.
-- A waiting message is in the state's `backlog`, or in the part of the log that is not *indexed* yet. Of a *parked* key,
-  which has too many messages, the backlog only counts the further ones.
-- A *lease* holds claimed messages, or messages that wait for a retry.
+- A waiting message is in the state's `backlog`, or in the part of the log that is not *indexed* yet. The backlog only
+  counts the further messages of a parked key.
+- A lease holds claimed messages, or messages that wait for a retry.
 - A message is *tried* if it has left a claim unfinished. `machine.tried` has its history.
 
 A lease expires in the state only when the next row of the journal is applied. If no process runs, no row is written. So

@@ -1,9 +1,7 @@
 """Renews the leases of one subscriber of the shared reader, and detects the lost ones. `source.py` uses it.
 
-The shared reader lets many processes claim single messages from a log. A claim has a *lease*, and if that expires,
-another process may get its messages. They are then *lost* for this process. The leases live in the group's state, of
-which each process has a copy, its *replica*. So a renewal is a request to the group's journal, from which all replicas
-are built.
+The leases live in the group's state. So a renewal is a request to the group's journal, from which all replicas are
+built.
 
 The timing of renewals is left to the `Renewer` that the database brokers use too. That is why deliveries are called
 "rows" in places.

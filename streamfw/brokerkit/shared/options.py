@@ -1,7 +1,7 @@
 """`Shared`: the source object that uses a log, such as a Kafka topic, as a queue.
 
 With it, many processes claim, retry and finish single messages of the log. The state of these claims is kept as a
-*journal* in a store on Postgres. This module has only the options and their checks. `source.py` does the work.
+journal in a store on Postgres. This module has only the options and their checks. `source.py` does the work.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Reports to the store and to the log's broker that a subscriber of the shared reader is running.
 
-The shared reader uses a log as a queue, and keeps a group's state in a *journal* in a store. Neither the store nor the
-log's broker would otherwise know who reads. `streamfw status` shows these reports, and commands check them before they
-change a group. The broker also gets the group's progress in each partition: which offsets are finished.
+Neither the store nor the log's broker would otherwise know who reads. `streamfw status` shows these reports, and
+commands check them before they change a group. The broker also gets the group's progress in each partition: which
+offsets are finished.
 
-`SharedSource` owns one `PresenceReporter`. An *epoch* tells a log from an earlier log of the same name.
+`SharedSource` owns one `PresenceReporter`.
 """
 
 from __future__ import annotations

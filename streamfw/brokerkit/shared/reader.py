@@ -1,16 +1,15 @@
 """`SharedReader`: claims and settles single messages of a log for one group, for any number of concurrent callers.
 
 It makes a log, such as a Kafka topic, work like a queue. Subscribers (`source.py`) and the SQS server use it. The
-group's state says which messages wait and which are leased. It changes only by requests that are appended to the
-group's *journal* in a store. The reader has two helpers:
+reader has two helpers:
 
 - `Replica` writes this process's requests to the journal, and applies the requests of all processes to its copy of the
   state, `replica.machine`.
 - `Scanner` indexes the log's new records into the same journal, so that they can be claimed.
 
-So `receive` writes a `Claim` request, gets a *grant* with the addresses of the claimed messages, and reads those
-records from the log. An *address* is a record's partition and offset in one integer. `replica.submit` waits for the
-results of requests, and `replica.post` does not. A `Return` request releases claimed messages.
+So `receive` writes a `Claim` request, gets a grant with the addresses of the claimed messages, and reads those records
+from the log. `replica.submit` waits for the results of requests, and `replica.post` does not. A `Return` request
+releases claimed messages.
 """
 
 from __future__ import annotations

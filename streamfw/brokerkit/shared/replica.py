@@ -1,14 +1,12 @@
 """One process's copy of a shared group's state, and its exchange with the group's journal.
 
-The shared reader lets many processes claim single messages from a log. They agree on who has which message through a
-replicated state machine. The *journal* is an append-only list of rows in a store. Each row has requests
-(`requests.py`), and every replica applies all rows in order to its `StateMachine`. An *exchange* is one round trip: it
-appends at most one row, and fetches the rows that this replica has not seen. A request's result is known once its row
-is applied.
+Each row of the journal has requests (`requests.py`), and every replica applies all rows in order to its `StateMachine`.
+An *exchange* is one round trip: it appends at most one row, and fetches the rows that this replica has not seen. A
+request's result is known once its row is applied.
 
-One task writes all waiting requests as one row, and applies the rows that come back. A *receiver* is a caller that
-waits for messages. Its claim joins any row that is written. It causes a row of its own only if the state suggests that
-a message is claimable. So an idle process only reads.
+One task writes all waiting requests as one row, and applies the rows that come back. A receiver's claim joins any row
+that is written. It causes a row of its own only if the state suggests that a message is claimable. So an idle process
+only reads.
 
 A row may be stored although its reply is lost. Requests name their claim, so a repeat does no harm, and the claims of
 such a row are released with the next row.

@@ -1,13 +1,10 @@
 """The requests in a shared group's journal. They are a stored format, together with the rules in `state_machine.py`.
 
-The shared reader lets many processes claim single messages from a log. Each process appends its requests to the group's
-*journal*, and applies the requests of all processes in the journal's order. So all have the same state. A typical
-message is indexed by a `Scan`, leased by a `Claim`, and removed by a `Finish`.
+A typical message is indexed by a `Scan`, leased by a `Claim`, and removed by a `Finish`.
 
-A message is known by its *address*, its partition and offset in one integer, and a key by its hash;
-`streamfw.contracts.logs` explains both. That module also has `Scan`, the request with the tag 1, because a log returns
-it. Times are microseconds. A claim's number is chosen by its process. A claim has *lost* a message if its lease has
-expired.
+A message is known by its address, and a key by its hash; `streamfw.contracts.logs` explains both. That module also has
+`Scan`, the request with the tag 1, because a log returns it. Times are microseconds. A claim's number is chosen by its
+process.
 """
 
 from __future__ import annotations
@@ -45,8 +42,7 @@ class _Request(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
 class Refill(_Request, tag=2):
     """Lists further waiting messages of parked keys.
 
-    A key is *parked* if it has so many waiting messages that scans only count its further ones. `addresses` has their
-    addresses by key hash, from `first` to before `end`.
+    `addresses` has the addresses of those messages by key hash, from `first` to before `end`.
     """
 
     first: Count

@@ -4,8 +4,7 @@ For example, a client receives messages 1 and 2 of a FIFO group, and makes 1 vis
 because 2 is still leased, so a `Claim` request does not get 1. A new rule for claims is no option, because the old
 and new processes of a deploy apply the same journal.
 
-So these messages are taken by their *address* (partition and offset), with two existing requests in one row of the
-journal:
+So these messages are taken by their address, with two existing requests in one row of the journal:
 
 - An `Extend` with `late` gives a waiting message to our claim.
 - A `SetAttempts` counts the attempt, and reports whether our claim has the message. If another process was faster, that

@@ -1,23 +1,19 @@
 """Indexes a log into the journal of a shared group, so that its messages can be claimed.
 
-The shared reader uses a log as a queue. A group's state changes only by requests in its *journal*, which each process
-applies to its copy, a `Replica`. That state knows only the messages that a scanner has reported. Each `SharedReader`
-has a scanner.
+A group's state knows only the messages that a scanner has reported. Each `SharedReader` has a scanner.
 
 A *poll* asks the log for a *survey*: the bounds of its partitions, and its next records. It then writes `Scan` requests
-with the key hash and the address of each new record. An *address* is a partition and an offset in one integer. A poll
-may write three more kinds of requests:
+with the key hash and the address of each new record. A poll may write three more kinds of requests:
 
 - `Trim`, if the log has dropped old records.
-- `Refill`, for a *parked* key. Such a key has so many waiting messages that scans only count its further ones. The
-  refill lists them.
+- `Refill`, to list the further messages of a parked key.
 - `Seek`, if the group is new or the log has lost records.
 
 A scan is a fact about the log, so any process may write it, and a repeat does nothing. To save work, the process that
-scanned last goes on. Another process scans when it has a *receiver* (a caller that waits for messages) and nothing to
-claim, or after `TAKEOVER_SECONDS` without progress. While another process scans steady traffic, the log's notification
-of new records counts only after `STANDBY_SECONDS`, so that only one process responds to it. Scans run beside the
-exchange with the journal, so an unreachable log delays no settlement or renewal.
+scanned last goes on. Another process scans when it has a receiver and nothing to claim, or after `TAKEOVER_SECONDS`
+without progress. While another process scans steady traffic, the log's notification of new records counts only after
+`STANDBY_SECONDS`, so that only one process responds to it. Scans run beside the exchange with the journal, so an
+unreachable log delays no settlement or renewal.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Snapshots of a shared group's state machine, so that a process need not apply the group's whole journal.
 
-The shared reader keeps the state of a group's claims as a journal of requests. `Replica` stores a `dump` of the state
-from time to time, and a starting process calls `load` and applies only the later requests. A snapshot is a MessagePack
-array after a version and a checksum (`seal`). Equal states give equal bytes.
+`Replica` stores a `dump` of the state from time to time, and a starting process calls `load` and applies only the later
+requests. A snapshot is a MessagePack array after a version and a checksum (`seal`). Equal states give equal bytes.
 
-An *address* is a message's partition and offset in one integer. Lists of addresses are *packed* into bytes, 8 for each.
+Lists of addresses are *packed* into bytes, 8 for each.
 """
 
 from __future__ import annotations

@@ -1,23 +1,20 @@
 """Adapts `SharedReader` to the runtime, as the `Source` of a subscriber to `Shared(..)`.
 
-The shared reader lets many processes claim single messages from a log. Claims are leases in the group's state, which
-changes by requests to the group's *journal*. This source turns `fetch` into claims, and `settle` into `Finish` and
-`Return` requests. The *pump* is the runtime's loop that calls the source and runs the handlers. Four things go beyond
-that:
+This source turns `fetch` into claims, and `settle` into `Finish` and `Return` requests. Four things go beyond that:
 
-*Retries.* The pump keeps the retry of an ordered message in its *lane*, the fetched deliveries of its key. Unless the
-delay is very short, the source takes the retry from there with the messages behind it, releases them, and stores the
-delay in the journal. So waiting keys use no capacity of any process, and their delays survive its end.
+Retries: the pump keeps the retry of an ordered message in its lane. Unless the delay is very short, the source takes
+the retry from there with the messages behind it, releases them, and stores the delay in the journal. So waiting keys
+use no capacity of any process, and their delays survive its end.
 
-*Following.* An ordered claim locks its keys. If no other key is free, the source *follows* the keys that it has locked:
+Following: an ordered claim locks its keys. If no other key is free, the source *follows* the keys that it has locked:
 it claims more of their messages, which fills its batches. If it has lost or released any delivery during such a claim,
 it releases the claim too. The new messages might otherwise overtake earlier ones of the same keys.
 
-*Suspects.* A message whose lease has expired is a *suspect*: it may have crashed its process. `delivery.recovered`
-counts such expiries. Suspects run in smaller groups and finally alone, so that the guilty one is found and becomes a
-dead letter. `brokerkit.suspects` has the rules.
+Suspects: a message whose lease has expired is a suspect. `delivery.recovered` counts such expiries. Suspects run in
+smaller groups and finally alone, so that the guilty one is found and becomes a dead letter. `brokerkit.suspects` has
+the rules.
 
-*Deleted retries.* The journal has no bodies, so a retry would be lost when the log deletes its record. A process that
+Deleted retries: the journal has no bodies, so a retry would be lost when the log deletes its record. A process that
 still has the record in its cache makes a dead letter of it.
 """
 

@@ -1,16 +1,13 @@
 """The replicated state machine of the shared reader: the state of one group on one log.
 
-The shared reader lets many processes claim single messages from a log, as from a queue. Every process applies the same
-requests (`requests.py`) from the group's *journal* in the same order, and so has the same state. So the machine must be
-deterministic: it has no I/O and no clock, and never depends on `hash()` or the order of a set. Each row of the journal
-brings the store's time. Times are in microseconds. A message is known by its *address*: its partition and offset in one
-integer.
+Every process must reach the same state from the same requests (`requests.py`). So the machine must be deterministic: it
+has no I/O and no clock, and never depends on `hash()` or the order of a set. Each row of the journal brings the store's
+time. Times are in microseconds.
 
 The life of a message:
 
 - A `Scan` puts it into the `Backlog`, where it waits under its key.
-- A `Claim` moves it into a `Lease`. An ordered claim also *locks* its key, so that no other claim gets later messages
-  of that key.
+- A `Claim` moves it into a `Lease`. An ordered claim also locks its key.
 - A `Finish` removes it.
 - A `Return` puts it back into the backlog, or for a delayed retry into a lease of its own.
 - When a lease expires, its messages wait again at their old positions.
