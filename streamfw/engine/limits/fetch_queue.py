@@ -1,11 +1,11 @@
 """Decides which subscriptions of a template may fetch, so that together they fetch no more than one subscriber would.
 
-A *template* is a subscriber with many subscriptions, such as one per tenant, which share its workers. If 1,000
-subscriptions each fetched a full prefetch for 4 workers, the process would hoard messages that others could handle.
+If 1,000 subscriptions each fetched a full prefetch for 4 workers, the process would hoard messages that others could
+handle.
 
-So the template has a *capacity*: its free workers, plus the further calls that they can soon start
+So the template's capacity is its free workers, plus the further calls that they can soon start
 (`WorkerQuota.calls_ahead`). Fetched messages that wait for a worker use that capacity. ``worker_quota.py`` computes it.
-Without capacity, a subscription waits in the `FetchQueue` before its next fetch. Each handler that ends *admits* one
+Without capacity, a subscription waits in the `FetchQueue` before its next fetch. Each handler that ends admits one
 subscription, which may then fetch. It is the subscription with the fewest running handlers, and among equals the one
 whose last handler started earliest.
 

@@ -1,9 +1,6 @@
-"""The state of one `Limit` in one process. It is called a *gate*, because a handler must pass it to start.
+"""`Gate`: the state of one `Limit` in one process.
 
-There are two kinds of limits:
-
-- A limit with `per=` is a *rate*, such as 100 starts per minute. Its gate keeps the start times within that period.
-- A limit without `per=` bounds the running handlers. Each of them needs a *permit*.
+The gate of a rate keeps the start times within its period. Any other gate counts the running handlers.
 
 `Limiter` asks `Gate.delay` before a handler starts, and then calls `record_start` and `record_end`. If a limit applies
 over several processes, a store such as a database may have to grant the starts or permits first. `Reservations`

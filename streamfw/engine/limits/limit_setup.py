@@ -4,15 +4,13 @@ is built.
 A limit is counted in one of three ways:
 
 - In each process alone (`each_process=True`).
-- By the subscriber's source, which divides the limit among the processes. A source may support two *kinds* of limits:
+- By the subscriber's source, which divides the limit among the processes. A source may support two kinds of limits:
   "group" for the whole subscriber, and "key" for each key.
-- In a *store*: a broker, usually on a database, that keeps the counts for all processes. It keeps rates (`RateStore`),
-  and the kinds that the source does not support. A broker that is a `PermitStore` can also keep its own subscribers'
-  *permits*, the rights to run one handler each.
+- In a store, which keeps the counts for all processes. It keeps rates (`RateStore`), and the kinds that the source does
+  not support. A broker that is a `PermitStore` can also keep its own subscribers' permits.
 
 `find_shared_limits` runs once for the app, and finds the limits that several subscribers count together. Then each
-subscriber gets a `LimitSetup`. A *template* is a subscriber with many subscriptions. A `process_local` broker lives in
-memory, so other processes cannot see it.
+subscriber gets a `LimitSetup`. A `process_local` broker lives in memory, so other processes cannot see it.
 """
 
 from __future__ import annotations

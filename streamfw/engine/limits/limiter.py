@@ -1,25 +1,21 @@
 """Enforces the limits of a subscriber while it runs, such as 5 handlers at once, or 100 starts per minute for each key.
 
 `with_limits` wraps the handler. Before each call it awaits `Limiter.acquire`, and afterwards it calls
-`Limiter.release`. The state of each `Limit` is a *gate*, which knows how many handlers run, or when the last ones
-started. A handler passes all its gates at the moment it starts, so a wait for one limit uses up nothing of another. A
-message that cannot start waits in one of three ways:
+`Limiter.release`. A handler passes all its gates at the moment it starts, so a wait for one limit uses up nothing of
+another. A message that cannot start waits in one of three ways:
 
 - For a limit of the whole subscriber, its worker waits with it. So no more messages are fetched than can be handled
   soon.
-- For a limit of a key, the message is *parked*: it waits in the process without a worker, which takes another message.
+- For a limit of a key, the message is parked: it waits in the process without a worker, which takes another message.
   The limiter *resumes* it when its key has room.
 - A parked message may be *deferred*: it goes back to its source as a retry with a short delay.
 
-If a limit applies over several processes, the source says how many *permits* (rights to run one handler) this process
-has; see `Permits`. Rates are also kept in a store, and so are the kinds of limits that the source cannot divide.
-`Reservations` talks to that store.
+If a limit applies over several processes, the source says how many permits this process has; see `Permits`. Rates are
+also kept in a store, and so are the kinds of limits that the source cannot divide. `Reservations` talks to that store.
 
-A *lock* is a `NamedLimit` of one running handler per key. If the source requests the locks before it claims (`Locks`),
-the messages that wait for a lock stay in their table.
+If the source requests locks before it claims (`Locks`), the messages that wait for a lock stay in their table.
 
-A *template* is a subscriber with many subscriptions, which share its workers. Each of them has a limiter, whose last
-gate is the template's `WorkerQuota`. The *pump* is the subscriber's loop, which fetches messages and runs the workers.
+Each subscription of a template has a limiter, whose last gate is the template's `WorkerQuota`.
 """
 
 from __future__ import annotations

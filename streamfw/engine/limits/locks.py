@@ -1,9 +1,8 @@
 """Keeps a subscriber with busy workers from starving at a lock that it shares with other subscribers.
 
-A *lock* is a `NamedLimit` of one running handler per key. Subscribers take turns at a lock as long as they keep
-requesting it from the store; see `reservations`. But a subscriber with a backlog requests the lock only at the moments
-when a worker is free. If it is refused, the worker starts another message. Another subscriber may have the lock at each
-of these moments, and then the locked message never runs.
+Subscribers take turns at a lock as long as they keep requesting it from the store; see `reservations`. But a subscriber
+with a backlog requests the lock only at the moments when a worker is free. If it is refused, the worker starts another
+message. Another subscriber may have the lock at each of these moments, and then the locked message never runs.
 
 `_LockLimiter` solves that in steps:
 

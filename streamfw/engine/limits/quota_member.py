@@ -1,11 +1,11 @@
 """One subscription's use of the workers and of the fetch capacity that it shares with the others of its template.
 
-A *template* is a subscriber with many subscriptions, which together may run only its `workers` handlers at once. Each
-subscription has its own *pump*: a loop with a fetcher and a *pool* of worker tasks. `WorkerQuota` counts the running
-handlers of all of them, and a `QuotaMember` represents one subscription there.
+Together, the subscriptions of a template may run only its `workers` handlers at once. Each has its own pump, with a
+*pool* of worker tasks. `WorkerQuota` counts the running handlers of all of them, and a `QuotaMember` represents one
+subscription there.
 
-The subscription has its *turn* when the quota has a free worker for it. Three of its parts can request that turn, and
-it stays in the quota's queue while any of them does:
+The subscription has its turn when the quota has a free worker for it. Three of its parts can request that turn, and it
+stays in the quota's queue while any of them does:
 
 - "pool": the pool takes a ready message only at its turn. So waiting messages stay in the queue of ready messages, from
   which they can go back to the broker.
@@ -17,7 +17,7 @@ A call that does not suspend is *quick*. It keeps no other subscription from a w
 one skips the queue if a worker is free. Otherwise each message would cost an iteration of the event loop and a
 settlement of its own.
 
-Before each fetch, the subscription may also have to wait in a second queue, the `FetchQueue`, until it is *admitted*.
+Before each fetch, the subscription may also have to wait in a second queue, the `FetchQueue`, until it is admitted.
 """
 
 from __future__ import annotations

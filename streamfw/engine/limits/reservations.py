@@ -1,35 +1,35 @@
 """Reserves the starts of handlers in a store, so that a limit applies over all processes and outlives each of them.
 
 For example, three processes share a limit of 100 starts per minute. Each must ask the store, usually a database, before
-it starts handlers. A *gate* is the state of one limit in this process. When a gate needs a reservation, the
-subscriber's `Limiter` calls `Reservations.request`. One round trip is an *exchange*: the process sends a *claim* for
-each gate, with what it uses and what more it wants, and gets a *grant* back.
+it starts handlers. When a gate needs a reservation, the subscriber's `Limiter` calls `Reservations.request`. One round
+trip is an *exchange*: the process sends a `RateClaim` for each gate, with what it uses and what more it wants, and gets
+a `RateGrant` back.
 
-*Rates* (limits with `per`). A start is stored before it happens, so a kill forgets none. A process counts its own
-starts exactly, and the store counts the starts of all other processes, living or not. Each request replaces the
-process's entry with its real starts and one new reservation. So a request can be repeated. An unused reservation is
-released by the next request, or when the subscriber stops.
+Rates: a start is stored before it happens, so a kill forgets none. A process counts its own starts exactly, and the
+store counts the starts of all other processes, living or not. Each request replaces the process's entry with its real
+starts and one new reservation. So a request can be repeated. An unused reservation is released by the next request, or
+when the subscriber stops.
 
 A reservation can be used for a short time, counted from before its request. It counts against other processes until one
 period after that. Its size doubles while it is used up in time, up to a tenth of the rate, which is the most that a
 kill can waste.
 
-*Permits* (limits without `per`). A permit is the right to run one handler. It is stored like a start that counts for a
-lease of `LEASE` seconds, which is renewed while the handler runs. Unused permits go back within twice `_TICK_SECONDS`.
-A process that gets no permit records in a second entry that it waits. A process that has had permits and sees such an
-entry leaves out one request, so that the processes take turns.
+Permits: a permit is stored like a start that counts for a lease of `LEASE` seconds, which is renewed while the handler
+runs. Unused permits go back within twice `_TICK_SECONDS`. A process that gets no permit records in a second entry that
+it waits. A process that has had permits and sees such an entry leaves out one request, so that the processes take
+turns.
 
-*Ledgers.* The limits of one subscriber may be counted in several places, each called a ledger here: the broker, or a
-*scope* (a namespace) in a store. Each ledger has its own renewal, which never waits for another. Subscribers that share
-a limit treat each other like separate processes, under a common scope.
+Ledgers: the limits of one subscriber may be counted in several places, each called a *ledger* here: the broker, or a
+scope (a namespace) in a store. Each ledger has its own renewal, which never waits for another. Subscribers that share a
+limit treat each other like separate processes, under a common scope.
 
-*Permits in the broker.* A broker with a `PermitStore` keeps the permits of its subscribers itself, for as long as their
+Permits in the broker: a broker with a `PermitStore` keeps the permits of its subscribers itself, for as long as their
 leases. So that a message costs no request there, a process keeps its unused permits and renews them every second. Once
 it has seen that permits are scarce, it releases unused ones as described above. On such a broker, processes also take
 turns at a rate (`TimeSlice`). Otherwise a busy process would keep the rate for ever, because it knows best when its own
 starts stop counting.
 
-*Costs.* A busy process queries the store about once a second, for many keys in one statement. A waiting process does so
+Costs: a busy process queries the store about once a second, for many keys in one statement. A waiting process does so
 five times a second. On a `PermitStore`, a process keeps unused permits for 30 seconds, so another process may wait a
 second for one. After permits were scarce, they go back at once for 30 seconds, which costs up to two requests per
 message. Except on Postgres and Kafka, several processes may each leave an unused reservation for the same key.

@@ -1,15 +1,13 @@
 """Shares the `workers` of a template among its subscriptions.
 
-A *template* is a subscriber with placeholders in its name, for which the app adds subscriptions while it runs. With
-`workers=4` and 1,000 subscriptions, still only 4 handlers may run at once. Each subscription has its own loop and
-worker tasks. Its `QuotaMember`, here called a *member*, requests a worker from the quota before a handler starts.
+With `workers=4` and 1,000 subscriptions, still only 4 handlers may run at once. Each subscription has its own loop and
+worker tasks. Its `QuotaMember` requests a worker from the quota before a handler starts.
 
 A member is in the queue only once, however many of its messages wait. A free worker goes to the subscription with the
-fewest running handlers, and among equals to the one that has waited longest. It is then that member's *turn*. So
-neither many nor slow messages starve the others.
+fewest running handlers, and among equals to the one that has waited longest. It is then that member's turn. So neither
+many nor slow messages starve the others.
 
-The quota also computes its *capacity*: for how many calls messages may be fetched. `FetchQueue` divides that among the
-subscriptions.
+The quota also computes the template's capacity. `FetchQueue` divides that among the subscriptions.
 """
 
 from __future__ import annotations
