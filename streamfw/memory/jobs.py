@@ -1,15 +1,8 @@
 """The memory broker's store of job records. The contract `Records` describes the methods, and `Record` the fields.
 
-`JobTable` holds the data, and `MemoryRecords` is a view of it, with or without a transaction. The terms of the contract
-are:
-
-- A record is *open* until its job has ended.
-- A *tag* groups records. The *members* of a set of jobs have the set's key as their tag.
-- `keep` is the number of seconds after its last change at which a record expires. With None, it is *retained*: it has
-  no expiry yet.
-- A set is *sealed* when the message that follows it is published. It is *released*, which gives its records an expiry,
-  when that message has ended.
-- A *position* is the pair of creation time and key, by which lists are sorted.
+`JobTable` holds the data, and `MemoryRecords` is a view of it, with or without a transaction. `keep` is the number of
+seconds after its last change at which a record expires. With None, it is retained, and has no expiry yet. Releasing a
+set gives its records an expiry. Lists are sorted by `Position`, the pair of creation time and key.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The memory broker's store for an inbox, which makes a handler skip duplicate messages.
 
-A *mark* records that a consumer has handled a message id. While the handler runs, its process (the *owner*) has a
-*claim* on the id, a lease that keeps other processes away. One `Mark` object holds both. The contract `Marks` describes
-the methods.
+One `Mark` object holds both the mark of a message id, and the claim of the process whose handler runs, its `owner`. The
+contract `Marks` describes the methods.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """The source of the memory broker: it fetches messages from one queue for one subscriber, and settles them.
 
-The caller is the subscriber's *pump*, the loop that fetches deliveries, runs their handlers and settles them. A fetched
-message leaves the queue, and stays in `_in_flight` until it is settled or put back. The pump may *hold* a delivery in
-the process, for example during the delay of a retry. In an ordered subscriber, the deliveries of one key form a *lane*,
-and run one after another.
+A fetched message leaves the queue, and stays in `_in_flight` until it is settled or put back.
 
 The contract `Source` describes the methods that have no docstring here.
 """

@@ -1,7 +1,6 @@
 """The data of a memory broker: its topics, one queue per group, and the capacity that their messages use.
 
-`MemoryStore` has the topics. A `MemoryQueue` has the messages of one topic for one group. A *source* is the object
-through which one subscriber fetches from a queue.
+`MemoryStore` has the topics. A `MemoryQueue` has the messages of one topic for one group.
 
 A published message gets a sequence number, `seq`, and becomes one `StoredMessage` in the queue of each group of its
 topic. A topic without groups has one queue under the empty name. The first group to register renames it.
@@ -22,8 +21,8 @@ clock that agrees with the loop's timers.
 For an ordered subscriber, a key is *blocked* while one of its messages waits for a retry. Later messages of the key
 join the delayed heap with exactly the retry's due time. That equal time is how the code recognises them.
 
-A *unique key* allows only one waiting message per topic and key. It may have a *window*, a time after the publish
-during which the key stays taken even if its message is done.
+A unique key belongs to its topic. It may have a *window*, a time after the publish during which the key stays taken
+even if its message is done.
 
 No function here suspends while it changes data. Waiting means a future, which is resolved by a new message or by freed
 capacity.
@@ -111,7 +110,7 @@ class StoredMessage(msgspec.Struct, gc=False):
 
 
 class MemoryQueue:
-    """The messages of one topic for one group, and the sources that share them, its *members*."""
+    """The messages of one topic for one group, and the sources that share them, its members."""
 
     __slots__ = (
         "_blocked_keys",

@@ -1,8 +1,7 @@
 """The memory broker's store for `Tracked`, which keeps a published message and sends it again until it is acknowledged.
 
-The consumer acknowledges a message with a *receipt*. A row waits for the receipt that the message's `TRACKED` header
-names. In all methods, `again` is the number of seconds until the next resend. The contract `TrackedMessages` describes
-the methods.
+A row waits for the receipt that the message's `TRACKED` header names. In all methods, `again` is the number of seconds
+until the next resend. The contract `TrackedMessages` describes the methods.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ It lets tests run handlers with ``transaction=`` without a database. Nothing is 
 each call returns at once what it would do: whether a publish is accepted, or whether a cancellation finds its message.
 
 A test may pair it with a real database connection, or an ORM may use one during the transaction (the base class calls
-that a `loan`). Savepoints are then passed on to that connection. A *unique key* allows only one waiting message with
-that key.
+that a `loan`). Savepoints are then passed on to that connection.
 """
 
 from __future__ import annotations
