@@ -2,7 +2,7 @@
 
 Code inside a handler, such as a publish, must find the handler's transaction without being given it. So the runtime
 sets two context variables around a transactional handler:
-- `CURRENT_UNIT` has the transaction. "Unit" is short for unit of work.
+- `CURRENT_UNIT` has the transaction. *Unit* is short for unit of work.
 - `CURRENT_STEPS` has the transaction's *steps*: the callbacks that run after its commit or rollback.
 
 For example, ``await after_commit(lambda: notify(order))`` adds a step, so that the notification goes out only if the

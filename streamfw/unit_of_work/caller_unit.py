@@ -1,8 +1,7 @@
 """The transaction of ``publish(.., using=connection)``. A caller is the user's code that passes its own connection.
 
-`CallerUnit` makes that connection look like the *unit of work* (the transaction) of a handler, so the same code can
-publish in both. Each database back end has a subclass. A *job* is a message whose state is kept in a *record*, which
-must be stored in the same transaction.
+`CallerUnit` makes that connection look like the unit of work of a handler, so the same code can publish in both. Each
+database back end has a subclass. A job's record must be stored in the same transaction.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Detects an unresponsive server while an ORM lends a connection to a handler's transaction, or takes it back.
 
-During those two steps, the ORM talks to the server itself, for example to connect or to ping. The *store* (streamfw's
-database broker) does not hold the connection then, so its timeouts do not apply, and a worker could hang for ever.
+During those two steps, the ORM talks to the server itself, for example to connect or to ping. The store does not hold
+the connection then, so its timeouts do not apply, and a worker could hang for ever.
 
 So the store wraps both steps in an `OrmWatch`, and streamfw's code inside the ORM calls `report_wait` with what it
 waits for. A wait for a full pool is not reported, so it lasts as long as the pool allows. If a reported wait outlasts

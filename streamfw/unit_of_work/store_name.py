@@ -1,4 +1,4 @@
-"""The default value of options that name the app's *store*: the database that supplies transactions and the like.
+"""The default value of options that name the app's store.
 
 Such an option is written before the app, and so its store, is known. So its default is the sentinel `APP_STORE`, which
 `resolve_store_name` resolves later.
