@@ -325,10 +325,9 @@ def raise_adapted(adapter: Any, error: Exception) -> None:
 class LentConnection(Connection):
     """A connection whose transaction may belong to streamfw's store, and is only lent to a session.
 
-    The *store* is the database broker that owns the handler's transaction. `watch` is the `StatementWatch` that tracks
-    that transaction's statements, and it is set exactly while the transaction is lent. Then only the store ends the
-    transaction: a commit does nothing, and after a rollback every statement is refused. SQLAlchemy's events cannot
-    prevent either, so this overrides its private methods.
+    `watch` is the `StatementWatch` that tracks the statements of the store's transaction, and it is set exactly while
+    the transaction is lent. Then only the store ends the transaction: a commit does nothing, and after a rollback every
+    statement is refused. SQLAlchemy's events cannot prevent either, so this overrides its private methods.
     """
 
     watch: StatementWatch | None = None

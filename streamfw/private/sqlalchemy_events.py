@@ -1,8 +1,7 @@
-"""The undocumented parts of SQLAlchemy that are needed to warn of *escapes*.
+"""The undocumented parts of SQLAlchemy that are needed to warn of escapes.
 
-An escape is a write, or another effect, that bypasses a handler's transaction, and so stays after a rollback.
-`orm.sqlalchemy_escapes` detects them with event listeners. `ESCAPES` checks that the installed SQLAlchemy still has the
-names that are used here.
+`orm.sqlalchemy_escapes` detects escapes with event listeners. `ESCAPES` checks that the installed SQLAlchemy still has
+the names that are used here.
 """
 
 from __future__ import annotations
