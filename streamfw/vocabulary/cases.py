@@ -1,8 +1,4 @@
-"""The cases of a `Switch`, as they were declared. The build of the app checks them.
-
-A switch is one subscriber that reads the type of each message, and passes the message to the handler for that type.
-Each such handler is a *case*.
-"""
+"""The cases of a `Switch`, as they were declared. The build of the app checks them."""
 
 from __future__ import annotations
 

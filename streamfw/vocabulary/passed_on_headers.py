@@ -127,7 +127,7 @@ def _has_header(messages: Sequence[Message], pair: Pair) -> bool:
 
 
 def _without_stamp(headers: Headers) -> Headers:
-    """Return the headers without the *stamp* of an earlier publish.
+    """Return the headers without the stamp of an earlier publish.
 
     The stamp is a header that is the same in all copies that an outbox or `Tracked` makes of one publish, so that
     duplicates can be recognised. What a handler publishes for two copies of its message must still count as two

@@ -5,9 +5,9 @@ For example, this middleware lacks a ``return``. If the handler returns `Retry`,
     async def audit(message, call_next):
         await call_next(message)
 
-The *answer* of ``call_next`` is what it has returned or raised. If middleware calls it several times, the last answer
-for each message counts. `streamfw.vocabulary.middleware` wraps each *layer* (one middleware) of the user, so that the
-layers further out see this:
+The answer of ``call_next`` is what it has returned or raised. If middleware calls it several times, the last answer
+for each message counts. `streamfw.vocabulary.middleware` wraps each middleware of the user, so that the layers further
+out see this:
 
 - What the middleware raises, and an outcome or error that it returns, replace the answer.
 - None stands for the answer. In the list of a batch, it stands for the failure of that message, if there is one.

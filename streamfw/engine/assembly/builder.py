@@ -4,11 +4,6 @@ The steps are in `AppBuilder.build`. The module `services` makes the parts that 
 `subscribers` builds each subscriber, and the module ``publishers`` builds each publisher. This module adds the checks
 that concern several subscribers or publishers. No step stops at a mistake: all report to one `Findings`, which raises
 the mistakes together at the end.
-
-A *declaration* is what ``@subscriber`` records about a handler. A *mistake* is an error in the code or the
-configuration. A *template* is a subscriber with placeholders in its name, whose subscriptions are added while the app
-runs. A *component* is an object that hooks into the app, such as an inbox. The *store* is the database that supplies
-the features that a broker lacks.
 """
 
 from __future__ import annotations

@@ -1,12 +1,6 @@
 """The input and the result of building an app.
 
 `AppDeclaration` goes into the builder, and `Built` comes out, with a `BuiltSubscriber` for each subscriber.
-
-A subscriber to a `Template` gets its subscriptions only while the app runs. The build makes a *model* for it: a
-subscriber that is checked like any other, but never opened.
-
-A *pump* is the loop that fetches and runs the messages of one subscriber. The *store* is the database that supplies the
-features that a broker lacks. A *switch* is a subscriber with one handler, or *case*, per message type.
 """
 
 from __future__ import annotations

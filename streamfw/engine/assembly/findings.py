@@ -1,10 +1,10 @@
 """Collects the mistakes and warnings of one build, so that the user sees all of them at once.
 
-A mistake is an error in the app's code or configuration. Each step of the build reports its mistakes to one `Findings`,
-and goes on. `raise_errors` raises them together at the end.
+Each step of the build reports its mistakes to one `Findings`, and goes on. `raise_errors` raises them together at the
+end.
 
-A *refusal* is a mistake with which the app could be built, but would do harm when it runs. Commands that inspect or
-move data ignore refusals, because an operator needs those commands to follow a refusal's advice.
+Commands that inspect or move data ignore refusals, because an operator needs those commands to follow a refusal's
+advice.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ The setting ``subscribers`` has a table per handler, by the name of its function
 it. The setting ``only`` lists the handlers that run in this process. This module also reports wrong entries in both,
 and subscribers that collide.
 
-Two kinds of handlers cannot be selected by themselves: the *cases* of a switch (a subscriber with one handler per
-message type), and the function in ``on_dead_letter=``. The declaration of that function has `letters_of` set.
+Two kinds of handlers cannot be selected by themselves: the cases of a switch, and the function in
+``on_dead_letter=``. The declaration of that function has `letters_of` set.
 """
 
 from __future__ import annotations

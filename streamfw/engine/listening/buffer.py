@@ -15,8 +15,7 @@ from streamfw.util.signal import Signal
 class ListenerBuffer:
     """Keeps the newest `max_messages` messages of `key` (None: of all keys), with up to `max_bytes` of bodies.
 
-    A *gap* says that messages may be missing. It always lies before the first message. So a reader that reloads its
-    state at a gap gets all later changes.
+    A gap always lies before the first message. So a reader that reloads its state at a gap gets all later changes.
     """
 
     def __init__(self, key: str | None, max_messages: int, max_bytes: int = 64 * 1024 * 1024) -> None:

@@ -1,8 +1,8 @@
 """Reads one broadcast from its broker, and copies each message into the buffers of the app's listeners.
 
 A feed acknowledges messages before it hands them on, so none arrives twice. After any sign of a loss, it replaces its
-source. It reports the *gap*, the possible loss, only when the new source is open, because a listener that reloaded its
-state earlier would miss further changes.
+source. It reports the gap only when the new source is open, because a listener that reloaded its state earlier would
+miss further changes.
 
 A broadcast reaches every listening process at most once, and one feed serves all its listeners in this process. The
 feed's task goes through these states:

@@ -1,7 +1,5 @@
 """The two readers of a broadcast's buffer: the iterator of `App.listen`, and the source of a subscriber.
 
-A broadcast reaches every listening process at most once. Its feed puts the messages into a buffer per reader. The
-buffer's *gap* says that messages may be missing, because the buffer was full or the connection was interrupted.
 `Listener` raises an error at a gap, and `HandlerSource` logs it.
 """
 

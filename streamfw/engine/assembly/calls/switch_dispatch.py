@@ -1,5 +1,4 @@
-"""Chooses the case of a `Switch` for each message. A switch is a subscriber with one handler, or *case*, per message
-type.
+"""Chooses the case of a `Switch` for each message.
 
 The choice is the innermost step of the subscriber's call, where other subscribers decode the body. So middleware, the
 inbox and the transaction surround all cases alike, and neither the subscriber's loop nor the broker knows of them.

@@ -1,1 +1,4 @@
-"""Decides where each parameter of a handler gets its value."""
+"""Decides where each parameter of a handler gets its value.
+
+A *hint* is an evaluated annotation.
+"""

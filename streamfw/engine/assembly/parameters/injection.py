@@ -1,9 +1,8 @@
 """Parameters of a handler that the core does not know, and that components fill (see `Component.claim`).
 
-A component is an object that hooks into the app, such as the integration of a dependency-injection library. At build,
-`Injected.take` offers it each parameter, and it may *claim* it. For each message, its `Component.fill` then computes
-the values, and calls the handler with them. Only the handlers that have such parameters are wrapped, so the others pay
-nothing.
+At build, `Injected.take` offers each parameter to the components, and one may claim it. For each message, its
+`Component.fill` then computes the values, and calls the handler with them. Only the handlers that have such parameters
+are wrapped, so the others pay nothing.
 """
 
 from __future__ import annotations

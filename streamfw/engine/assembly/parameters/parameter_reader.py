@@ -1,7 +1,6 @@
 """Decides, by its annotation and its markers, where each parameter of a handler gets its value.
 
-A *marker* is what stands beside the type in ``Annotated``, such as `Header` or `State`. The parameter without one takes
-the message's body. A *provider* is a function in ``Depends(..)``.
+The parameter without a marker takes the message's body.
 
 `compile_call` uses the reader once per handler, at build. The reader does not compute values. It collects Python
 expressions as text, from which `generate_call` makes the function that runs for each message.
@@ -11,9 +10,7 @@ value that is the same for all messages, such as a publisher or the lifespan's s
 ``_bound_<parameter>``, which `Compiled.bind` sets later.
 
 `read_marked` offers each parameter to four methods in turn, `_fill_by_component`, `_fill_by_markers`, `_fill_by_type`
-and `_fill_by_placeholder`. The ``_pass_`` methods write the expressions. A *mistake* is an error in the signature,
-which is recorded and not raised. A handler's *place* is where it runs: the event loop, a thread or a process. A *unit*
-is its transaction. A "hint" is an evaluated annotation.
+and `_fill_by_placeholder`. The ``_pass_`` methods write the expressions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Fills the parameters of a handler's providers, the functions in ``Depends(..)``, like those of the handler itself.
+"""Fills the parameters of a handler's providers like those of the handler itself.
 
 Each such parameter becomes a further argument of the generated call, in the handler's `ParameterReader`. Providers may
 have been written for FastAPI or FastStream, so the markers of those two are translated.
@@ -8,9 +8,6 @@ For each parameter of a provider, `_fill_parameter` tries these sources in order
 - Anything that a handler could take: the message, a header, state and so on.
 - The body, or one of its fields, if the provider's own framework would pass that.
 - The parameter's default.
-
-A *marker* is an object in a parameter's annotation or default, such as ``Header()``. A *mistake* is an error that the
-build reports. A "hint" is an evaluated annotation.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Calls a handler's providers, the functions in ``Depends(..)``, and then the handler. Needs the extra ``depends``.
+"""Calls a handler's providers, and then the handler. Needs the extra ``depends``.
 
 fast-depends walks through the providers and validates their values. But it does not know the markers of FastAPI, and it
 skips the cleanup of a plain generator after a cancellation. So it sees only a *proxy* for each provider: an async
@@ -11,7 +11,7 @@ there to the event loop.
 the cached values and the cleanups. To *solve* is fast-depends's word for computing the values of providers.
 
 The thread of a `def` handler has no event loop, so `_drive_in_thread` runs the coroutine by hand. Whenever it needs the
-loop, it yields a *step* (an awaitable), which the thread sends to the loop and waits for.
+loop, it yields an awaitable, which the thread sends to the loop and waits for.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
-"""Reads the providers, the functions in the ``Depends(..)`` of FastAPI or of fast-depends, without importing either
-library.
+"""Reads the providers in the ``Depends(..)`` of FastAPI or of fast-depends, without importing either library.
 
-A `Provider` describes one use of such a function, with the providers that it depends on. A *marker* is an object in a
-parameter's default or annotation, such as the ``Depends(..)`` itself. A "hint" is an annotation. For a `def` handler,
-the setup and the cleanup of an async provider run in separate tasks. So the provider cannot keep a task group open
-across its ``yield``.
+A `Provider` describes one use of a provider, with the providers that it depends on. For a `def` handler, the setup and
+the cleanup of an async provider run in separate tasks. So the provider cannot keep a task group open across its
+``yield``.
 """
 
 from __future__ import annotations

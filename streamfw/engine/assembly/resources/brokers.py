@@ -1,8 +1,7 @@
 """Creates the brokers of an app, from its arguments and settings.
 
 An app has brokers by name. The one called ``default`` always exists. If nothing configures it, a broker in memory
-stands in its place, so that the app can be built. A run never connects to that one. A *mistake* is an error in the
-configuration, which is collected and not raised.
+stands in its place, so that the app can be built. A run never connects to that one.
 """
 
 from __future__ import annotations

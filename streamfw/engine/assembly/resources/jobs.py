@@ -1,11 +1,10 @@
 """Decides which subscribers and publishes of an app keep job records, and checks the app's `Jobs`.
 
-A *job* is a message to one of the names in ``Jobs(..)``. Its *record* in the store shows its state and one outcome, so
-only one group may write it. The `JobMonitor` is the object through which subscribers write those records.
+The messages to the names in ``Jobs(..)`` are jobs. A job's record shows one outcome, so only one group may write it.
+The `JobMonitor` is the object through which subscribers write those records.
 
 The code calls that object the *keeper*. A subscriber gets it in three cases: its name is in ``Jobs(..)``, it takes
-`Finished` (the message that follows a *set*, or batch, of jobs), or it is a schedule, whose runs by `App.fire` have
-records. A *mistake* is the text of an error that the build reports.
+`Finished` (the final message of a set), or it is a schedule, whose runs by `App.fire` have records.
 """
 
 from __future__ import annotations

@@ -1,14 +1,11 @@
 """Sets up an app's outbox: decides which publishes go through it, and declares its relays.
 
-A database transaction cannot include a publish to Kafka or RabbitMQ. So the *outbox* stores such a message as a row in
-that transaction, and a *relay*, an internal subscriber, forwards it to its broker after the commit. The outbox is in
-the app's *store*, the database that supplies the features that the other brokers lack. Delayed and unique messages wait
-there too (`WaitingMessages`).
+A database transaction cannot include a publish to Kafka or RabbitMQ. So such a message goes through the outbox in the
+app's store. Delayed and unique messages wait there too (`WaitingMessages`).
 
 - If the default broker is the same database as the store, it takes the store's place, and the configured store is its
   *twin*.
-- An `Origin` is stored with each row. It names the app, and the address of the broker, the *target*.
-- A *stamp* identifies a publish, so that a consumer's database can skip the copies that a relay resends.
+- An `Origin` is stored with each row. It names the app, and the address of the broker.
 - With ``emit=True``, the messages go into the write-ahead log, and the relay reads them through a replication slot.
 """
 

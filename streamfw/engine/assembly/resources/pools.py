@@ -1,8 +1,7 @@
 """Lends the connection pool of a database broker to the handlers that take a `Pool` or `SyncPool`.
 
 It works in two steps. When the app is built, `lend` chooses the broker for each such parameter. When the app starts and
-the brokers are connected, `begin` passes the pools to the handlers. A *mistake* is the text of an error that the build
-reports. The *store* is the database that keeps the app's state.
+the brokers are connected, `begin` passes the pools to the handlers.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Makes and checks the publishers of an app: those that it was given, and those that its handlers take.
 
 A `Publisher` knows only a name and a broker's name. The builder checks it, and at the end *binds* it to the
-`PublishPath` of that broker, which does the sending. A *mistake* is an error that the build reports. A publisher may
-write into a table of the user's (`QueueTable`), which may be in the app's *store*, a database beside the default
-broker.
+`PublishPath` of that broker, which does the sending. A publisher may write into a table of the user's (`QueueTable`),
+which may be in the app's store.
 """
 
 from __future__ import annotations

@@ -1,12 +1,6 @@
 """Makes what all subscribers and publishers of an app share, when the app is built. `make_services` has the steps.
 
-- The *store* is the database among the app's brokers that supplies the features that the others lack.
-- The *outbox* holds messages in the store, until *relays* (internal subscribers) forward them to their brokers.
-- *Jobs* are messages whose state is recorded in the store.
-- A *publish path* carries a message from a publisher to one broker.
-
-A *mistake* is an error in the code or the configuration. It is reported to `Findings`, and the build goes on with a
-default, to find further ones.
+After a mistake, the build goes on with a default, to find further ones.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Carries out a `TransactionPlan`: finds its ORM, checks the handler against it, and wraps the handler's call.
 
-The plan says in which database a handler's transaction runs, and whether its commit also *settles* (acknowledges) the
-message. In this module, "store" is that database. If the handler uses an ORM, the transaction runs on a connection that
-the ORM lends. A `SimulatedDatabase` is the in-memory broker of a test. A *mistake* is the text of an error that the
-build reports, and `NeedsTestApp` is one that a test can remedy.
+The plan says in which database a handler's transaction runs, and whether its commit also settles the message. In this
+module, "store" is that database. If the handler uses an ORM, the transaction runs on a connection that the ORM lends. A
+`SimulatedDatabase` is the in-memory broker of a test. `NeedsTestApp` is a mistake that a test can remedy.
 """
 
 from __future__ import annotations

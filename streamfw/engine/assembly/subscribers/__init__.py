@@ -1,4 +1,4 @@
 """Joins a declaration, its compiled calls and the app's resources into a subscriber.
 
-The result includes the plan for its pump, which is the loop that fetches, runs and settles its messages.
+The result includes the plan for its pump.
 """

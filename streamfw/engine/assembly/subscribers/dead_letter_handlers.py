@@ -3,10 +3,9 @@
     orders --(group billing fails)--> on-dead-letter.billing.orders --(dead-letter handler)--> orders.dead
 
 The *main* subscriber is the one that has the option. The first step is its ordinary dead letter, to a queue that only
-this group reads. The dead-letter handler runs under an inbox, which records the ids of handled messages ("marks"), so
-that it is called once per dead letter. However the handler ends, also if the inbox skips it, the runtime then makes a
-dead letter again, at the usual name. That letter keeps the first error and origin; see `dead_letter_headers`. So the
-handler's transaction must not settle (acknowledge) the message.
+this group reads. The dead-letter handler runs under an inbox, so that it is called once per dead letter. However the
+handler ends, also if the inbox skips it, the runtime then makes a dead letter again, at the usual name. That letter
+keeps the first error and origin; see `dead_letter_headers`. So the handler's transaction must not settle the message.
 
 What the dead-letter handler inherits
     - The main subscriber's ``attempts``, but at least five. It has five if those are unlimited.

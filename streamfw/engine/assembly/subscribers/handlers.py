@@ -1,9 +1,8 @@
 """Compiles the handlers of an app, and checks that the app can supply what their parameters ask for.
 
 `SubscriberBuilder` calls `compile` for each handler, which generates the function that passes its arguments, and
-creates the publishers that it takes. If the subscriber has no *mistakes* (errors that the build reports), `make_call`
-then adds the thread or process, the publishing of the result, and replies. A *switch* is a subscriber with one handler,
-or case, per message type.
+creates the publishers that it takes. If the subscriber has no mistakes, `make_call` then adds the thread or process,
+the publishing of the result, and replies.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Wraps the call of a handler in its layers, and makes the `PumpPlan` by which the subscriber's pump runs it.
 
-The *pump* is the loop that fetches, runs and settles a subscriber's messages. A *call* is a function that takes a
-message or a batch and returns an awaitable, and a *layer* wraps one call in another. The layers are, from the
-outermost: limits, the recorder of jobs, logging, tracing, the transaction, a task per message, middleware, and the
-check of the lease. A subscriber gets only the layers that it needs, because each costs time per message.
+A *call* is a function that takes a message or a batch and returns an awaitable, and a *layer* wraps one call in
+another. The layers are, from the outermost: limits, the recorder of jobs, logging, tracing, the transaction, a task per
+message, middleware, and the check of the lease. A subscriber gets only the layers that it needs, because each costs
+time per message.
 
 `build_layers` composes the inner layers once. The transaction needs the open source, which changes with each pause and
 resume. So `make_plan` adds it and the layers around it for each new pump.

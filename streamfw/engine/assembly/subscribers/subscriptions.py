@@ -1,7 +1,6 @@
 """Makes the `Subscription` of a subscriber, which is all that its broker learns about it.
 
-A *declaration* is what ``@subscriber`` has recorded, with the configuration applied. A *template* is a subscriber with
-placeholders in its name, which stands for many subscriptions.
+The configuration is already applied to the declaration.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""The build's rules for a `Template`, a name with placeholders for which the running app adds subscriptions.
+"""The build's rules for a `Template`.
 
-A template is built once, under its own text as the name. That subscriber is its *model*, and is never opened. Each
-subscription shares the model's compiled handler and publishers, and gets its own layers and limiter.
+A template's model has the template's own text as its name. Each subscription shares the model's compiled handler and
+publishers, and gets its own layers and limiter.
 
 For example, a subscriber to ``Template("orders.{tenant}")`` gets the subscription ``orders.acme`` when the app adds
-that value. A *mistake* is the text of an error that the build reports.
+that value.
 """
 
 from __future__ import annotations

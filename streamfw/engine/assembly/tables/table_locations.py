@@ -3,12 +3,11 @@
 The store is the database that has the service's tables, so a `QueueTable` without ``broker=`` is there, and so are the
 messages that are published to its name. Its handler's other messages go to the default broker.
 
-A default broker that is another database may have the table itself. Only the servers know, so such a table is *in
-doubt*. It stays on the default broker until the app has queried them.
+A default broker that is another database may have the table itself. Only the servers know, so such a table stays on the
+default broker until the app has queried them.
 
-An *own table* is a table of the user's that a subscriber reads as a queue, described by a `QueueTable`. For example, an
-app has Kafka as its default broker and Postgres as its store. A subscriber to ``QueueTable("emails")`` names no broker,
-and Kafka has no tables. So the build *moves* the subscriber and the name to the store.
+For example, an app has Kafka as its default broker and Postgres as its store. A subscriber to ``QueueTable("emails")``
+names no broker, and Kafka has no tables. So the build moves the subscriber and the name to the store.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Registers the own tables of an app's subscribers and publishers with their brokers. An own table is a table of the
-user's that serves as a queue, described by a `QueueTable`.
-
-A *route* makes a broker store the messages for a name as rows of a user's table, and not in its standard queue table.
-"""
+"""Registers the own tables of an app's subscribers and publishers with their brokers."""
 
 from __future__ import annotations
 
