@@ -2,7 +2,7 @@
 
 Begin with `broker` and `connection`. The main subpackages are:
 
-- `lease`, `rowlock` and `advisory`: the three *forms* in which a process claims rows: by an expiring lease in the row,
+- `lease`, `rowlock` and `advisory`: the three forms in which a process claims rows: by an expiring lease in the row,
   by a row lock, or by an advisory lock. `consume` has what they share.
 - `own_tables`: the statements for tables of the user's service that serve as queues.
 - `sessions`: the connections to the server.

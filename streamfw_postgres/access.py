@@ -1,8 +1,8 @@
 """The database sessions of one `PostgresConnection`, which all its stores, sources and commands share.
 
-A *session* is one TCP connection to Postgres. Many features need the database, but an app should hold few sessions. So
-each feature gets this `DatabaseAccess`, and takes its statements to one of three small pools: for claims and
-settlements, for slow work, and for the renewal of leases. Slow work can then delay neither a claim nor a renewal.
+Many features need the database, but an app should hold few sessions. So each feature gets this `DatabaseAccess`, and
+takes its statements to one of three small pools: for claims and settlements, for slow work, and for the renewal of
+leases. Slow work can then delay neither a claim nor a renewal.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ ADMIN_TIMEOUT_SECONDS: Final = 120.0
 class DatabaseAccess:
     """Owns the sessions of one connection to the broker. Each session is opened when it is first used.
 
-    Callers get a *connection* that runs the statements of one purpose, one after another. A dedicated connection has a
+    Callers get a connection that runs the statements of one purpose, one after another. A dedicated connection has a
     session of its own, and a shared connection borrows a session from a pool for each call.
 
     - `check_open` raises `BrokerClosed` after the `PostgresConnection` was closed. `tasks` is its supervisor.

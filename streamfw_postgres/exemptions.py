@@ -1,8 +1,7 @@
 """The promises that Postgres does not keep, and its other differences from the usual broker.
 
-`PostgresBroker` reports them for each subscription. A *promise* is a guarantee of streamfw with a short name, such as
-"no repeats"; `streamfw.contracts.promises` defines them. An `Exemption` names some promises, and gives the reason why
-they do not hold, as a text for users.
+`PostgresBroker` reports them for each subscription. An `Exemption` names some promises, and gives the reason why they
+do not hold, as a text for users.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ A statement that uses optional facts is sent through `fetch_facts`. If the state
 alone. A fact that fails gets a warning, and its text in the SQL is replaced by a fallback such as ``null``. So the
 other facts of the statement are still read. A ``case`` around the call would not do, because the server checks the
 right to a function even if it is not called.
-
-A *gap* in the warnings is a part of the write-ahead log that a replication slot has missed.
 """
 
 from __future__ import annotations

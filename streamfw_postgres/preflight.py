@@ -1,8 +1,4 @@
-"""`PostgresPreflight`: the checks of an app's start that only read. It implements `Preflight` for the connection.
-
-A *migration series* is the list of migrations of one feature. An *own table* is a table of the user's service that
-serves as a queue.
-"""
+"""`PostgresPreflight`: the checks of an app's start that only read. It implements `Preflight` for the connection."""
 
 from __future__ import annotations
 

@@ -1,11 +1,9 @@
 """`QueueSources`: opens the sources that claim rows, for a `PostgresConnection`, and keeps the list of the open ones.
 
-A *source* fetches and settles the messages of one subscription. It reads either streamfw's queue table (the *standard
-table*) or an *own table* of the user's service. Its class depends on the *form*: whether it claims rows by a lease, a
-row lock or an advisory lock.
+A source reads either the standard table or an own table. Its class depends on the form.
 
 Opening a source registers its group, starts it, and lets notifications wake it. Processes with the same subscriptions
-elect a *leader*, and only the leader reacts to notifications, so that one message does not cause a claim in every
+elect a leader, and only the leader reacts to notifications, so that one message does not cause a claim in every
 process.
 """
 

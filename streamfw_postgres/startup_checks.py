@@ -1,8 +1,8 @@
 """The checks that a `PostgresConnection` runs when it starts, and before its subscribers open.
 
 `open_schema` runs at the start, and `schema_health` at each health check. `connect_or_release` and `check_direct_url`
-run once the subscriptions are known. A *migration series* is the list of migrations of one feature, such as `QUEUES`. A
-schema's *identity* is a tuple that tells it from schemas of the same name in other databases.
+run once the subscriptions are known. A schema's *identity* is a tuple that tells it from schemas of the same name in
+other databases.
 """
 
 from __future__ import annotations

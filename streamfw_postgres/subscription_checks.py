@@ -1,10 +1,8 @@
 """Checks of subscriptions before they are opened: unsupported options, and the number of connections.
 
-A *mistake* is a sentence that the build of the app reports. A subscription is ``elsewhere`` if it reads from another
-broker, and uses this database only for its transactions.
+A subscription is ``elsewhere`` if it reads from another broker, and uses this database only for its transactions.
 
-A *form* is how rows are claimed: by lease, row lock or advisory lock. An *own table* (`QueueTable`) belongs to the
-user's service. A `LogSource` reads the write-ahead log through replication slots, one for each of its *shards*.
+A `LogSource` reads the write-ahead log through replication slots, one for each of its shards.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Lists, requeues and purges the dead letters in streamfw's queue table.
 
 Dead letters are messages in a queue of their own, such as ``orders.dead``. Their headers name their *origin*, the queue
-and group in which they have failed. A requeue moves each back to that group. If it was a row of an *own table*, a table
-of the user's service, the row is restored there.
+and group in which they have failed. A requeue moves each back to that group. If it was a row of an own table, the row
+is restored there.
 
 A dead letter is stored once for each group that has subscribed to the dead letters, like any message. These *copies*
 differ only in their id and `consumer`, which is the id of a group's row in the table ``consumer``. Publishers may use a
@@ -11,7 +11,7 @@ dead letters with three copies each are requeued three times.
 
 Each group's rows are read through its part of two partial indexes: one for available rows, and one for rows that wait
 for a retry. `READY_CONDITION` and `WAITING_CONDITION` are their conditions. So most statements run twice, once for each
-*state*.
+state.
 """
 
 from __future__ import annotations
@@ -341,8 +341,7 @@ class PostgresDeadLetters(DeadLetters):
     ) -> tuple[dict[Origin, int], set[Origin]]:
         """Return the consumer of each origin that exists, and the set of origins that are shared groups of a log table.
 
-        A shared group has no queue. Its consumer is the log's *intake*, the queue from which messages move into the
-        log.
+        A shared group has no queue. Its consumer is the log's intake.
         """
         consumers: dict[Origin, int] = {}
         shared: set[Origin] = set()

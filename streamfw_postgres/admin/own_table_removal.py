@@ -1,8 +1,8 @@
 """Removes rows from an own table on an operator's command. They are settled as their subscriber would settle them.
 
-An *own table* belongs to the user's service and serves as a queue, so a finished row may be marked instead of deleted.
-A `Removal` says which rows are meant, and a `Portion` reports one transaction. `OwnRows` has the subscriber's
-statements, and `TableSql` has the pieces of SQL for the table. A row that a process has claimed stays, and is counted.
+A finished row may be marked instead of deleted. A `Removal` says which rows are meant, and a `Portion` reports one
+transaction. `OwnRows` has the subscriber's statements, and `TableSql` has the pieces of SQL for the table. A row that a
+process has claimed stays, and is counted.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The commands for operators on own tables: their status, and their waiting, retried and dead rows.
 
-An *own table* belongs to the user's service and serves as a queue. `QueueTable` describes it, and a `Reader` is one
-group that reads it. Its columns vary, so each statement is built from the pieces in `TableSql`:
+`QueueTable` describes a table, and a `Reader` is one group that reads it. Its columns vary, so each statement is built
+from the pieces in `TableSql`:
 
-- ``sql[role]`` is the column with a *role*, which is what `QueueTable` uses it for, such as ``due`` or ``attempts``.
+- ``sql[role]`` is the column with a role, such as ``due`` or ``attempts``.
 - `sql.pending` is the condition for the queue's unfinished rows, and `sql.free` for rows without a valid lease.
 
 Aliases begin with ``streamfw_``, so that they cannot collide with the table's columns.

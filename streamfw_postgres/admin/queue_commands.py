@@ -1,7 +1,6 @@
 """The Postgres side of the core's `DatabaseAdministration`: the commands for the standard table and for own tables.
 
-Each method passes its call to the module that has the statements. The *standard table* is streamfw's queue table. An
-*own table* is a table of the service that a subscriber reads as a queue, and a `Reader` is one group that reads it.
+Each method passes its call to the module that has the statements. A `Reader` is one group that reads an own table.
 """
 
 from __future__ import annotations

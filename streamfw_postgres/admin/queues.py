@@ -2,8 +2,7 @@
 
 In the statements, ``c`` is the row of a group in the table ``consumer``, and ``m`` is a message. The group with the
 empty name keeps the messages of a queue that has no group yet. A message with a ``run_at`` is delayed. Each of the two
-states, with and without ``run_at``, has a partial index. A *hold* is a row of ``held_key``, which stops a key until its
-retry is due.
+states, with and without ``run_at``, has a partial index.
 
 `EXACT_STATUS_SQL` reads every row. `ESTIMATED_STATUS_SQL` returns the same columns, but checks only the front of each
 queue for claims and ages.

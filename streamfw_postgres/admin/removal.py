@@ -1,11 +1,10 @@
 """Removes the messages of one group from the standard table, or turns them into dead letters.
 
-A `Removal` says which messages are meant, and a `Portion` reports one transaction. A *hold* is a row of the table
-``held_key``: it stops the later messages of a key while an earlier one waits for its retry.
+A `Removal` says which messages are meant, and a `Portion` reports one transaction.
 
 `StandardRemoval.portions` finds the range of ids, and works through it from the newest row down, in transactions of 500
 rows. Each transaction locks the rows that no process has claimed, writes their dead letters if those are wanted, and
-deletes the rows. It also ends their holds, and the *windows* in which their unique keys would refuse a new message.
+deletes the rows. It also ends the delays of their keys, and the windows of their unique keys.
 
 A ``consumer`` is the id of a group's row in the table ``consumer``.
 """

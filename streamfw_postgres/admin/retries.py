@@ -1,7 +1,7 @@
 """Lists the retries that wait in the standard table, and makes them due at once.
 
 A retry waits in one of two ways. Usually its row has a ``run_at`` in the future. With an ordered subscriber the row
-keeps its position, and its key is *held* by a row of the table ``held_key``.
+keeps its place, and its key is delayed.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from streamfw_postgres.schema.row_ages import due_mark_sql
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 # $1 queue, $2 group, $3 the bytes in the headers that show a stored error. ``waiting`` has the id, the message id, the
-# due time and the key's hash of each retry. ``held`` finds the retries of held keys: the first row of each key that has
-# failed. ``later`` finds the retries with a ``run_at``, and has no hash. No index finds retries, so only the first
+# due time and the key's hash of each retry. ``held`` finds the retries of delayed keys: the first row of each key that
+# has failed. ``later`` finds the retries with a ``run_at``, and has no hash. No index finds retries, so only the first
 # 200,000 rows of each kind are read.
 _WAITING_RETRIES_CTE: Final = """
 with c as materialized (select id from {schema}.consumer where queue = $1::text and grp = $2::text),
@@ -40,8 +40,8 @@ _READ_RETRIES_SQL: Final = f"""{_WAITING_RETRIES_CTE}
 select m.body, m.message_id, m.key, m.attempt + 1, date_part('epoch', m.created_at), m.headers,
   date_part('epoch', w.due), w.key_hash is not null
 from (select * from waiting limit $4) w join {{schema}}.message m using (id) order by w.due"""
-# $4 message ids. ``keys`` ends the holds, and ``due`` ends the other delays. ``marked`` stores the new due time of a
-# held row, from which its age is counted. Returns the number of retries.
+# $4 message ids. ``keys`` ends the delays of keys, and ``due`` ends the other delays. ``marked`` stores the new due
+# time of a delayed key's row, from which its age is counted. Returns the number of retries.
 _RETRY_NOW_SQL: Final = f"""{_WAITING_RETRIES_CTE},
 chosen as materialized (select * from waiting where message_id = any($4::text[])),
 keys as (

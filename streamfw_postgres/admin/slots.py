@@ -1,8 +1,7 @@
 """Lists the replication slots with their problems, for the command line, `SlotWatch` and the dashboard.
 
-A slot makes the server keep its write-ahead log until the slot's reader has confirmed it. A slot is *lost* if the
-server has invalidated it. A *gap* records that its subscribers may have missed changes. With ``log_host=``, the log is
-read on a standby, so both servers may have slots.
+A slot makes the server keep its write-ahead log until the slot's reader has confirmed it. With ``log_host=``, the log
+is read on a standby, so both servers may have slots.
 """
 
 from __future__ import annotations

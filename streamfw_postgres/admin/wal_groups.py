@@ -1,8 +1,8 @@
 """The status of the groups that read the write-ahead log, for ``status`` and the dashboard.
 
 Such a group has one replication slot for each of its shards. Its status has no count of messages, but the bytes of the
-log that it is behind, and three texts: a *fault* (a missing or lost slot), a *gap* (changes that it may have missed),
-and an *obstacle* (a standby that delays its changes).
+log that it is behind, and three texts: a fault (a missing or lost slot), a gap, and an obstacle (a standby that
+delays its changes).
 """
 
 from __future__ import annotations

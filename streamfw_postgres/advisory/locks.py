@@ -5,8 +5,8 @@ snapshot of the first statement. It writes nothing, and leaves no transaction op
 row needs it, which is after the commit of the row's outcome.
 
 Outcomes are written on the same session, so a write proves that the locks are still held. When the session ends, all
-its rows are *lost*: other processes may claim them, and only their acknowledgements still count. The server ends the
-session after `idle_seconds` without a statement, so a suspended process loses its rows as with a lease.
+its rows are lost, and only their acknowledgements still count. The server ends the session after `idle_seconds` without
+a statement, so a suspended process loses its rows as with a lease.
 
 The locks of all sessions share ``max_locks_per_transaction * max_connections`` entries, by default 6,400. So a source
 holds at most `MAX_LOCKS`, or two for each message that its workers can have.

@@ -3,7 +3,7 @@
 A claim by lease writes its token into each row. A claim by advisory locks writes nothing, and has the token 0. It takes
 two statements: one locks rows or keys, and one reads the locked rows.
 
-A ``consumer`` is the id of a group. A *hold* is a row of ``held_key``, which stops a key until its retry is due.
+A ``consumer`` is the id of a group.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ select * from (
     order by q.priority, q.id offset 0) c where {NOT_PAUSED} offset 0) x
 where pg_try_advisory_lock(lock) limit $2"""
 
-# $1..$3 as above, $4 keys to skip. ``first`` has the first rows whose keys are not skipped or held, and ``keys`` tries
-# to lock their keys. The result has one line for each key, without an id, and then these rows in their order. The lock
-# is null if another session has it. A row gets its own lock too, which unique messages check. ``over`` deletes the
-# holds that have ended, because no other statement does that in this form.
+# $1..$3 as above, $4 keys to skip. ``first`` has the first rows whose keys are not skipped or delayed, and ``keys``
+# tries to lock their keys. The result has one line for each key, without an id, and then these rows in their order. The
+# lock is null if another session has it. A row gets its own lock too, which unique messages check. ``over`` deletes the
+# delays of keys that have ended, because no other statement does that in this form.
 _LOCK_KEYS_SQL = f"""
 with first as materialized (
   select q.priority, q.id, q.key, q.tableoid from {{schema}}.message q

@@ -18,8 +18,6 @@ PATH is created with mode 0700 (0711 for root, whose server runs as another acco
 fsync stays on. Root runs the server as the owner of `data`, and a new one as `user`, else ``postgres``, else
 ``nobody``. That account need not be able to enter PATH (see `server`). The modes of existing directories are never
 changed. Works only on POSIX systems and local file systems.
-
-*Steps* are generators that yield the seconds to wait, so the same code serves threads and event loops; see `steps`.
 """
 
 from __future__ import annotations

@@ -4,9 +4,6 @@
 which shows whether any of its processes runs. Its file ``postmaster.pid`` then says whether it is starting, ready or
 stopping.
 
-The methods that wait are *steps*: generators that yield the seconds to wait, so that both a thread and an event loop
-can run them.
-
 If the server's account cannot reach ``home`` (for example ``/root/app/db``), the server is started *in* the data
 directory, with ``/proc/self/cwd`` as its name. So no mode has to be changed. Without ``/proc`` this is an error.
 """

@@ -96,8 +96,7 @@ class DebeziumOptions(msgspec.Struct, frozen=True, kw_only=True):
 class DebeziumEncoder:
     """Encodes the changes of one table as Debezium's events.
 
-    For speed, an event is joined from pieces of JSON that are prepared once per table or transaction. An *image* is the
-    list of a row's values before or after a change.
+    For speed, an event is joined from pieces of JSON that are prepared once per table or transaction.
 
     `relation` describes the table as the write-ahead log does, and `facts` adds what only the catalog has.
     """

@@ -1,8 +1,5 @@
 """The encoders for the envelopes ``change``, ``row`` and ``cloudevents``, and the types that all envelopes share.
 
-An *envelope* is the format in which `capture` sends a change. An *image* is the list of a row's values before or after
-a change.
-
 A `ChangedRow` is a change as the write-ahead log has it. Most changes are inserts, so these have a fast path, which
 writes JSON straight from the log's bytes.
 """

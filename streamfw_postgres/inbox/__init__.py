@@ -1,1 +1,4 @@
-"""The inbox's *marks* in Postgres: its records of handled messages, by which it recognizes duplicates."""
+"""The inbox's marks in Postgres.
+
+A *claim* here is a mark of unfinished work. It has an owner, and expires unless that owner renews it.
+"""

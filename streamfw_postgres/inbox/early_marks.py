@@ -1,8 +1,8 @@
 """Inbox marks that are inserted in the same round trip as ``BEGIN``, before the inbox asks for them.
 
-A *mark* records that a subscriber has handled a message. The inbox, a middleware, inserts it in the handler's
-transaction, which would cost a round trip of its own. So the transaction inserts the marks *early*, and remembers which
-ones were new. When the inbox then asks, `known_results` answers without a statement.
+The inbox, a middleware, inserts a mark in the handler's transaction, which would cost a round trip of its own. So the
+transaction inserts the marks *early*, and remembers which ones were new. When the inbox then asks, `known_results`
+answers without a statement.
 
 The inbox may never ask: middleware further out may not call it, or a shared transaction may end early. Early marks are
 only inserted and never updated, so deleting them restores the table. `unused` returns that statement, which runs with

@@ -1,11 +1,9 @@
 """The inbox on Postgres: the marks by which subscribers recognise duplicate messages.
 
-A *mark* is a row that says that a consumer, which is one subscriber, has handled a message. A *claim* is a mark of
-unfinished work. It has an owner, and expires unless that owner renews it. The SQL is in `InboxStatements`.
+A consumer is one subscriber. The SQL is in `InboxStatements`.
 
-A consumer's mark for a message id has *tags*, which tell several uses of that id apart; the ids that the methods get
-are `MarkId` objects with these tags. *Early* marks are inserted together with a transaction's ``BEGIN``; see
-`early_marks`. A `unit` is a handler's transaction.
+The ids that the methods get are `MarkId` objects, with their tags. `early_marks` inserts marks together with a
+transaction's ``BEGIN``.
 """
 
 from __future__ import annotations

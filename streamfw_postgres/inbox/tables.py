@@ -1,8 +1,8 @@
 """The migrations and the SQL of the inbox table, which `PostgresMarks` uses.
 
-Each row is a *mark*: a consumer has handled a message. Its `tags` tell several uses of one message id apart. `MarkId`
-explains them, and the parameters `tag`, `content`, `copy_of`, `published`, `keep` and `former`. A row with an `owner`
-is a *claim*: that process is handling the message, until the time `until`. A claim that was never finished has no tags.
+Each row is a mark of one consumer. Its `tags` tell several uses of one message id apart. `MarkId` explains them, and
+the parameters `tag`, `content`, `copy_of`, `published`, `keep` and `former`. A row with an `owner` is a claim, until
+the time `until`. A claim that was never finished has no tags.
 
 In the SQL, ``x`` is a stored mark and ``w`` a *wanted* row, which is a message from the parameters. Of its columns,
 ``c`` is the consumer and ``i`` the message id.

@@ -1,1 +1,1 @@
-"""Stores the records of jobs, which hold their state, progress and result, in Postgres."""
+"""Stores the records of jobs in Postgres."""

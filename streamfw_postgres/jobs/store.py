@@ -1,12 +1,10 @@
-"""The job store on Postgres: reads and writes the records that hold the state, progress and result of jobs.
+"""The job store on Postgres: reads and writes the records of jobs.
 
 `PostgresRecords` runs the statements: on the store's connections, in a handler's transaction, or in a caller's
-transaction. Each write is one statement. The *details* of a record are its history and input, which Django's tasks
-need.
+transaction. Each write is one statement.
 
-A `Record` belongs to a job or to a *set* of jobs, whose members share a *tag*. `Records` describes each operation, and
-`tables` has the SQL by name. Tables and indexes are created on demand, each by its own *migration series*: `JOBS`,
-`JOB_DETAILS`, `JOB_LISTS` and `JOB_TASKS`.
+`Records` describes each operation, and `tables` has the SQL by name. Tables and indexes are created on demand, each by
+its own migration series: `JOBS`, `JOB_DETAILS`, `JOB_LISTS` and `JOB_TASKS`.
 """
 
 from __future__ import annotations

@@ -1,12 +1,9 @@
 """The migrations and the SQL of the table `job`, which stores the state and the result of each background job.
 
 `PostgresRecords` looks the statements up by name. Most have the name of the method of
-`streamfw.contracts.store.jobs.Records` that they implement. The statements rely on these terms:
-- A *record* is a row of the table. It describes a job or a *set*, which is a group of jobs. A set has the owner `SET`,
-  and its members have the set's id as their `tag`. A record whose id starts with a space is auxiliary.
-- A record is *open* while its state is in `OPEN`, so its job has not ended.
-- A record is *retained* while `expires` is null. "prune" never deletes it.
-- `round` rises when a job goes on after its end, as a requeued dead letter does.
+`streamfw.contracts.store.jobs.Records` that they implement. Each row is the record of a job or a set. A set has the
+owner `SET`, and its members have the set's id as their `tag`. A record whose id starts with a space is auxiliary. A
+record is open while its state is in `OPEN`. It is retained while `expires` is null, and "prune" never deletes it then.
 
 A statement that may run in a transaction returns a single value, so that it runs on any driver of a caller. Writes lock
 rows in the order of their ids, so that they cannot deadlock.

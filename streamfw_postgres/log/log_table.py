@@ -1,11 +1,8 @@
 """`LogTable`: appends to one log, and deletes from it.
 
-A log is a table that keeps messages in order after they are handled, like a Kafka topic. `open_log` reads it. The SQL
-routines that are called here come from the migrations in `tables`.
-- An *address* is a partition and an offset in one integer.
-- The *intake* is an ordinary queue in which delayed messages wait, and messages that were published by other means than
-  `append`. They are moved into the log later.
-- A *token* is a deduplication key, which makes an append idempotent.
+`open_log` reads it. The SQL routines that are called here come from the migrations in `tables`. Only delayed messages,
+and those that were published by other means than `append`, wait in the intake. A token here is a deduplication key,
+which makes an append idempotent.
 """
 
 from __future__ import annotations

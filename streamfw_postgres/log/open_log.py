@@ -3,9 +3,6 @@
 A shared reader (`streamfw.Shared`) spreads the records of a partitioned log over many workers. It first polls for what
 is new with `survey`, which returns the bounds of the partitions and the key hashes of their next records. Then it
 fetches the records that it has claimed with `read`.
-
-An *address* is a partition and an offset in one integer. The *intake* is the queue in which published messages wait
-until a survey or an append moves them into the log.
 """
 
 from __future__ import annotations

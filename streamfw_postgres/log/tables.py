@@ -1,4 +1,4 @@
-"""The migrations of log tables, which keep messages in order, like a Kafka topic.
+"""The migrations of log tables.
 
 This module loads them. The tables and the SQL routines that are described here are in ``migrations/log/01_tables.sql``,
 and ``migrations/sqs/02_aging.sql`` replaces the routine ``log_admit``.
@@ -6,10 +6,9 @@ and ``migrations/sqs/02_aging.sql`` replaces the routine ``log_admit``.
 Records get their offsets under one advisory lock per log, which is held until the commit. So offsets have no gaps, and
 a reader never passes an offset that is committed later.
 
-A caller's transaction must not hold that lock, because it would block all other appends. So each log has an *intake*:
-an ordinary consumer group in the queue tables, on the queue with the log's name. Every way to publish reaches the
-intake, also SQL, and delayed messages wait there. Each append and each scan first moves the
-committed rows of the intake into the log. So a late commit is never skipped.
+A caller's transaction must not hold that lock, because it would block all other appends. So each log has an intake.
+Every way to publish reaches the intake, also SQL, and delayed messages wait there. Each append and each scan first
+moves the committed rows of the intake into the log. So a late commit is never skipped.
 
 The procedures commit before they reply, so a suspended client holds no lock.
 """

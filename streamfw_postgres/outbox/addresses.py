@@ -1,7 +1,6 @@
 """Remembers which broker addresses the apps of an outbox have used. It implements `StoredAddresses` for Postgres.
 
-An outbox stores messages in the database, and a *relay* forwards them to a broker. It knows that broker by its address,
-the *target*. Delayed and unique messages are stored under that address, so an app whose address has changed needs the
+Delayed and unique messages are stored under their broker's address, so an app whose address has changed needs the
 former ones to find them.
 
 The addresses are in the table `relay`. An app that runs no relay adds a placeholder row there, under the queue name

@@ -1,11 +1,11 @@
 """The migrations of the table `relay`, and the SQL of `PostgresRelayRegistry`.
 
-An outbox stores messages as rows of a queue, and a *relay* forwards them to a broker, its *target*. Several apps can
-share an outbox, so each relay announces itself in the table `relay`. Each relay reads the common queue as a consumer
-group. `consumer` is the id of that group, and `since` the time from which the group has had a copy of every message.
+Several apps can share an outbox, so each relay announces itself in the table `relay`. Each relay reads the common queue
+as a consumer group. `consumer` is the id of that group, and `since` the time from which the group has had a copy of
+every message.
 
-Messages for one target are in the queue `<common queue>.to-<target>`. *Held* rows are messages that cannot be forwarded
-yet. They are set aside in queues named `<common queue>.to-<target>.<more>`, which have no subscriber. See `HeldRows`.
+Messages for one address are in the queue `<common queue>.to-<address>`. Those that cannot be forwarded yet are set
+aside in queues named `<common queue>.to-<address>.<more>`, which have no subscriber. See `HeldRows`.
 """
 
 from __future__ import annotations
@@ -130,9 +130,9 @@ delete from {schema}.message
 where id = any($1::bigint[]) and date_part('epoch', created_at) = ($2::float8[])[array_position($1::bigint[], id)]"""
 REMOVE_SQL: Final = "delete from {schema}.message where id = any($1::bigint[])"
 
-# $1 name, $2 token, $3 seconds. Takes or renews a *turn*: a named lock with an expiry, which only one token has at a
-# time. It is stored as a row of `relay`, with its name as `queue` and its token as `consumer`. No row is changed if
-# another token has the lock.
+# $1 name, $2 token, $3 seconds. Takes or renews a named lock with an expiry, which only one token has at a time. It is
+# stored as a row of `relay`, with its name as `queue` and its token as `consumer`. No row is changed if another token
+# has the lock.
 TAKE_TURN_SQL: Final = """
 insert into {schema}.relay as r (queue, app, target, grp, aliases, consumer, alive_until)
 values ($1, '', '', '', array[]::text[], $2, now() + $3::float8 * interval '1 s')

@@ -1,8 +1,6 @@
-"""The registry of an outbox's relays on Postgres, and their access to held rows.
+"""The registry of an outbox's relays on Postgres, and their access to the rows that were set aside.
 
-An outbox stores messages in the database, and a *relay* forwards them to a broker, its *target*. Several apps can share
-an outbox, so each relay announces itself in a registry and looks up the other relays there. *Held* rows are messages
-that a relay has set aside because it cannot forward them yet.
+Several apps can share an outbox, so each relay announces itself in a registry and looks up the other relays there.
 
 Each method runs a statement of `relay_tables`, which describes its parameters.
 """

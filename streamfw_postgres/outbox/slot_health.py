@@ -1,6 +1,6 @@
 """Makes an app unhealthy while its outbox cannot write into the write-ahead log (WAL), even if it runs no relay.
 
-An outbox can write its messages into the WAL instead of a table. A *relay* reads them through a logical replication
+An outbox can write its messages into the WAL instead of a table. A relay reads them through a logical replication
 slot, and forwards them to a broker. A message that is written without a usable slot would be lost, so the outbox
 refuses it. This component polls the slots, so that the health check shows the problem.
 

@@ -1,11 +1,8 @@
 """Stores tracked messages in Postgres, by the contract `TrackedMessages`.
 
-A *tracked* message is published to any broker, and a copy stays in a table until a consumer acknowledges it. If that
-does not happen in time, the copy becomes *due* and is published again. The parameter `again` is the number of seconds
-until then.
+The parameter `again` is the number of seconds until a message without an acknowledgement is published again.
 
-A *receipt* is the value of the header `TRACKED`. It tells apart messages with the same id, so id and receipt together
-identify a row.
+A message's id and its receipt (the header `TRACKED`) together identify a row.
 """
 
 from __future__ import annotations

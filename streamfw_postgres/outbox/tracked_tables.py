@@ -1,7 +1,7 @@
 """The migrations and the SQL of the table of tracked messages, which `PostgresTrackedMessages` uses.
 
 A row is the copy of a published message that no consumer has acknowledged yet. At `due_at`, the message is published
-again. A *receipt* tells apart messages with the same id.
+again.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The rates and permits of limits that several processes share, stored in Postgres.
 
-A rate limits how many handlers start in a period. A permit is the right to run one handler.
+A rate limits how many handlers start in a period.
 
-Each process *reserves* starts or permits with one call of a function in the database. The calls use the sessions that
+Each process reserves starts or permits with one call of a function in the database. The calls use the sessions that
 renew leases, because reservations expire like leases. While a process holds permits or waits for one, it has a row in
 the table ``member`` whose column `reserved` is set. This row is separate from the row of the process's source.
 """

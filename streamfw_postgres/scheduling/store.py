@@ -1,7 +1,5 @@
 """The schedule store on Postgres: keeps the rule and the last firing of each schedule, and publishes firings.
 
-A *firing* is one run of a schedule, as a message.
-
 Every process may try to fire a schedule. It advances the schedule's time with a compare-and-set, in the same
 transaction that stores the firing. So exactly one process succeeds.
 """

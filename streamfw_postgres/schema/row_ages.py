@@ -5,7 +5,7 @@ Most rows are due since ``created_at``, and a delayed row since its ``run_at``. 
 after a retry, and ``run_at`` is cleared when the row becomes ready. The table has no column for that time. So it is
 stored in ``lease_until``, which a row without a claim does not need.
 
-The time is stored as a *mark*: shifted a thousand years into the past. A row that is due since 2030 has a
+The time is stored as a *due mark*: shifted a thousand years into the past. A row that is due since 2030 has a
 ``lease_until`` in 1030. Every release reads a mark as a lease that is over, even after the clock was set back. A mark
 can also stand for a future time: a retry that keeps its place in an ordered queue has no ``run_at``, and its mark is
 the end of its delay.

@@ -3,8 +3,8 @@
 The table is streamfw's queue table, ``message``. The conditions refer to the aliases ``m`` for its row, ``c`` for the
 group's row in ``consumer``, and ``h`` for a row of ``held_key``.
 
-In an ordered queue, a message that waits for its retry *holds* its key, so that later messages of that key wait too.
-Its row stays in place and looks ready. A row of ``held_key`` has the hash of the key and the end of the wait.
+In an ordered queue, a message that waits for its retry delays its key. Its row stays in place and looks ready. A row of
+``held_key`` has the hash of the key and the end of the wait.
 """
 
 from __future__ import annotations

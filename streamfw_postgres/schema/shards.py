@@ -1,6 +1,6 @@
 """The shards by which the processes of an ordered subscription divide its keys.
 
-The keys of an ordered subscription are divided into 60 *shards*, by their hash. 60 divides evenly among 2, 3, 4, 5, 6,
+The keys of an ordered subscription are divided into 60 shards, by their hash. 60 divides evenly among 2, 3, 4, 5, 6,
 10, 12 and more processes. A set of shards is a number with one bit per shard.
 """
 

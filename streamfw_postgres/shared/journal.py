@@ -1,8 +1,7 @@
 """The journal of one consumer group in Postgres, by the contract `Journal`.
 
-With `streamfw.Shared`, the processes of a group share the records of a log. They coordinate through a *journal*: an
-append-only sequence of numbered rows with the group's claims and progress. Each reader applies all rows to its own copy
-of the state, and sometimes saves that state as a snapshot.
+The journal is an append-only sequence of numbered rows. Each reader applies all rows to its own copy of the state, and
+sometimes saves that state as a snapshot.
 
 A reader names the last row that it has applied by its number (`seen`) and its time (`stamp`). Times are in
 microseconds. The module `tables` explains the routines in the database.

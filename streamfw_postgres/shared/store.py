@@ -1,11 +1,6 @@
 """Creates, finds and drops the log tables and journals of a connection.
 
-A *log* is a table that stores each message once for all consumer groups, like a Kafka topic. Its *intake* is a special
-group in the ordinary queue tables. Every publish to the log's name reaches the intake, and its messages are moved into
-the log later. So a name is a log exactly if it has an intake.
-
-A *journal* is the append-only record in which the processes of one `streamfw.Shared` group keep their claims and
-progress on a log.
+A name is a log exactly if it has an intake.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 streamfw's SQS server gets many concurrent `ReceiveMessage` calls, each for a few messages. So their small records are
 read by one common statement. Large records are read afterwards by each receive alone, once the server's memory `Budget`
-has room for them. An *address* is a record's partition and offset in one integer.
+has room for them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The store of streamfw's SQS server on Postgres.
 
 Each SQS queue consists of three parts:
-- A log table with its messages. The log's *intake* is the queue in which delayed and published messages wait until they
-  move into the log.
+- A log table with its messages, and that log's intake.
 - The journal of the consumer group `GROUP`, which records the received and deleted messages.
 - A row of ``sqs_queue`` with its definition.
 

@@ -1,8 +1,7 @@
 """The migrations and the SQL of unique messages: of all messages with the same unique key, only one waits at a time.
 
-The table ``unique_key`` has the ids of each key's rows, and the end of its *window*, during which the key stays taken.
-Most of the logic is in the SQL functions of ``migrations/unique``, whose design follows. A *request* is one call that
-publishes such a message.
+The table ``unique_key`` has the ids of each key's rows, and the end of its window. Most of the logic is in the SQL
+functions of ``migrations/unique``, whose design follows. A *request* is one call that publishes such a message.
 
 A request in an open transaction cannot leave its work to a row that already waits with the same unique key. A handler
 might take that row before the commit, and would then miss the transaction's changes. Nor may the request lock the row,

@@ -11,4 +11,12 @@
   that they break no writes.
 - `shards` divides the changes among processes.
 - `copier` and `reselect` read from the `tables` what the log does not have: existing rows, and unchanged TOAST values.
+
+The modules share these terms:
+- A *gap* means that subscribers may have missed changes, or have got changes that the database has since lost.
+- A slot is *lost* if the server has invalidated it. Its *record* is its row in the table ``slot_record``.
+- With ``Wal(shards=)``, a table's changes are divided by key into *shards*, each with a slot, a publication and a
+  reader. A *surplus* slot belongs to no shard. The *mark* is the message in the log at which the number of shards
+  changes.
+- An *image* is the list of a row's values before or after a change, as the server's texts.
 """

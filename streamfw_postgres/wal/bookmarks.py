@@ -2,15 +2,15 @@
 
 A slot can confirm only whole transactions. If a reader stops after 900 of a transaction's 1,000 changes, the server
 sends all of them again. The bookmark says how much is finished, so that the next reader can skip that part. It is
-stored in the slot's *record*, its row in the table ``slot_record``.
+stored in the slot's record.
 
 A bookmark is valid only for the very next reader. If another reader has repeated a part of the transaction, a
 subscriber's copy of a row may have an older value again, and the row's later changes must be repeated too. So each
 reader removes the bookmark before it reads. A bookmark is also valid only for the same subscribers and publication,
 which its *scope* identifies.
 
-The bookmark is stored inside the *lineage*, the stored identity of the slot's server, whose version is then
-`BOOKMARKED`. A crash or failover replaces the lineage, and so removes the bookmark.
+The bookmark is stored inside the slot's lineage, whose version is then `BOOKMARKED`. A crash or failover replaces the
+lineage, and so removes the bookmark.
 """
 
 from __future__ import annotations

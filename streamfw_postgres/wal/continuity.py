@@ -1,18 +1,17 @@
 """Detects losses of changes that the write-ahead log itself does not show.
 
-A *gap* means that subscribers may have missed changes, or have got changes that the database has since lost. Logical
-replication reports no error in these cases:
+Logical replication reports no error at these gaps:
 - The publication was altered for a while. The server filters each change by the publication as it was then, and says
   nothing about what it has left out.
 - The slot was dropped and created again.
 - The server has failed over, was restored, or was replaced.
 
-So each slot has a *record*, its row in the table ``slot_record``. `SlotContinuity` compares it with the present at each
-start and while the slot is read. The record has three parts for this:
+So `SlotContinuity` compares the slot's record with the present at each start and while the slot is read. The record has
+three parts for this:
 - The state of the publication. The catalog has a new row after each alteration, also after one that restores the old
   state. So the identities of these rows are stored.
 - `noted_at`, the position of the log when the record was written. An unused slot that begins after it is a new one.
-- The slot's *lineage*: on which cluster, timeline and server it is read (see `lineage`).
+- The slot's lineage (see `lineage`).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 settled.
 
 The slot's reader calls `put` or `put_message` for the changes that arrive, and then `finish_batch`. Each wanted change
-gets a consecutive *number*, and goes to the `Feed` of its table, which is the queue of one subscriber. When handlers
+gets a consecutive number, and goes to the `Feed` of its table, which is the queue of one subscriber. When handlers
 finish, `settle` reports the numbers, and `ReaderPositions` derives the log position that may be confirmed.
 
 After a lost connection, the server sends the unconfirmed changes again. Those that this process still has are skipped.

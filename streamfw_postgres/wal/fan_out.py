@@ -1,5 +1,4 @@
-"""Supports a *fan-out*: several readers get the same changes, and an inbox (a deduplication table) decides which reader
-handles each change.
+"""Supports a *fan-out*: several readers get the same changes, and an inbox decides which reader handles each change.
 
 The readers share one publication, and each has a replication slot named ``PUBLICATION_NUMBER``, such as `orders_1` and
 `orders_2`.

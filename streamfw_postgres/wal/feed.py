@@ -1,15 +1,12 @@
 """Turns the changes that a replication slot's reader has received into deliveries for one subscriber.
 
-A table's changes can be divided into *shards*, each with its own slot and reader. A subscriber has one `Feed` for each
-shard. `Distribution` puts changes into the feeds, and the subscriber's `WalSource` fetches them from the feeds' common
-queue.
+A subscriber has one `Feed` for each shard. `Distribution` puts changes into the feeds, and the subscriber's `WalSource`
+fetches them from the feeds' common queue.
 
-A feed also controls the subscriber's *pump*, the loop that fetches deliveries and runs their handlers. (`hold` pauses
-the pump, and `release` resumes it.) The reader uses this in two situations:
+A feed also controls the subscriber's pump. (`hold` pauses the pump, and `release` resumes it.) The reader uses this in
+two situations:
 - It is unsure whether it still has the slot. It calls `suspend`, and later `resume` or `lose`.
 - It hands its shard over to another process. It calls `quiesce`, `finish_until`, `lose` and `wait_for_lost`.
-
-A delivery's *lane* is its ordering key: the deliveries of one lane run one after another.
 """
 
 from __future__ import annotations

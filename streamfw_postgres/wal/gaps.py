@@ -1,9 +1,9 @@
-"""Gaps: changes that a slot's subscribers may have missed, or have got although the database has lost them.
+"""Stores and reports the gaps of a slot.
 
 For example, a replication slot was dropped and created again, or a failover has undone delivered changes. `continuity`
-and `log_comparison` detect such cases. The process that notices a gap stores it in the slot's *record*, its row in the
-table ``slot_record``. Reading goes on, but each process of the slot is unhealthy until an operator accepts the gap. A
-gap that cannot be stored could not be accepted either, so it leaves health alone.
+and `log_comparison` detect such cases. The process that notices a gap stores it in the slot's record. Reading goes on,
+but each process of the slot is unhealthy until an operator accepts the gap. A gap that cannot be stored could not be
+accepted either, so it leaves health alone.
 
 Besides the cases in the manual, these losses can go unnoticed:
 

@@ -5,15 +5,15 @@ a key moves to another slot. Its new changes there must not overtake its old cha
 
 The server filters each change by the publication as it was at that time. So the old slots still deliver what was
 committed before the command, with the same ids, and all keys move at one position of the log. The command writes a
-message there, the *mark*, which every slot receives. A slot has *passed* the mark when its earlier changes are settled.
+message there, the mark, which every slot receives. A slot has *passed* the mark when its earlier changes are settled.
 Each reader waits at the mark until all old slots have passed it.
 
 The table ``shard_handover`` says which slots have passed. The slots' positions would not do, because a crash or
 failover of the server takes each one back by another distance. A slot that has passed is then moved forward again.
 Otherwise it would repeat old changes of keys whose later changes another slot does not repeat.
 
-After a reduction, a *surplus* slot belongs to no shard any more. The app reads it until it has passed, and then drops
-it. Its gaps (reports of missed changes) go to the first shard, where they stay visible.
+After a reduction, the app reads each surplus slot until it has passed, and then drops it. Its gaps go to the first
+shard, where they stay visible.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """A replication slot's *lineage*: on which cluster, timeline and server it is read.
 
-`SlotContinuity` stores the lineage, and compares it at each start. If it has changed in an unsafe way, that is a *gap*:
-changes may have been missed, or delivered and then undone.
+`SlotContinuity` stores the lineage, and compares it at each start. If it has changed in an unsafe way, that is a gap.
 
 A failover starts a new timeline. The promoted standby knows nothing of what its primary delivered after their last
 contact. So a new timeline is a gap, unless one of two things proves the opposite:

@@ -1,8 +1,7 @@
 """Compares a server's log with what this process has read before, and reports a gap if the log lacks delivered changes.
 
 A new connection may lead to a promoted standby, a restored server or another cluster. So the slot's reader makes this
-comparison for each connection. A *gap* means that subscribers may have missed changes, or have got changes that the
-database has lost (see `gaps`). `SlotContinuity` checks the same from stored records, whereas this module uses what only
+comparison for each connection. `SlotContinuity` checks the same from stored records, whereas this module uses what only
 the running process knows.
 
 A log's *history* is its cluster and its timelines. If the history has changed, the changes that this process still has

@@ -4,7 +4,7 @@ Handlers finish in any order, but a slot confirms a single position, and only at
 change that goes to a subscriber gets a consecutive *number*. A `Watermark` tracks the lowest unsettled number. The end
 of a transaction may be confirmed when all numbers before it are settled.
 
-A *position* is an LSN. A change is identified by the position of its transaction's commit, and its *index* in that
+A position here is an LSN. A change is identified by the position of its transaction's commit, and its *index* in that
 transaction.
 
 A server that was restored from a copy writes other changes at positions that were seen before. So after a new

@@ -9,8 +9,8 @@ the printed SQL, are recognized by their name and their options. The comment als
 publication is *fresh*, which means that it has never had a slot. A new slot for any other publication has missed
 changes.
 
-With ``Wal(shards=)``, each slot has its own publication, whose row filter selects one shard. A *surplus* slot belongs
-to no shard, so its filter selects nothing.
+With ``Wal(shards=)``, each slot has its own publication, whose row filter selects one shard. The filter of a surplus
+slot selects nothing.
 """
 
 from __future__ import annotations

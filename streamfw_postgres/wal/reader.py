@@ -11,11 +11,10 @@ one continues.
 4. When the stream ends, keep or give up the unsettled changes.
 
 After a crash, the server sends again what was not confirmed. After a lost connection, the changes that this process
-still has stay valid, unless another process has the slot by then, or the log is another one. Otherwise they are *lost*:
-they can no longer be settled here, and the server sends them again.
+still has stay valid, unless another process has the slot by then, or the log is another one. Otherwise they are lost,
+and the server sends them again.
 
-With ``shards=``, each shard has a slot and a reader, and a process reads only its *share* of the shards. A *gap* is a
-stored report that changes may have been missed. A *pump* is a subscriber's loop that runs its handlers.
+With ``shards=``, a process reads only its share of the shards.
 """
 
 from __future__ import annotations
@@ -615,8 +614,7 @@ class LogReader:
         ):
             await self.distribution.capacity_freed.wait_for(1.0)
             return
-        # A *mark* is the message at which the number of shards changes. Events are taken only up to it, and the mark
-        # itself is taken alone when all slots have reached it.
+        # Events are taken only up to the mark, and the mark itself is taken alone when all slots have reached it.
         count_before_mark = self._handover.events_before_mark(stream.events[:_MAX_BATCH])
         if not count_before_mark and not await self._may_pass_mark(stream):
             return

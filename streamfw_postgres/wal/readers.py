@@ -5,8 +5,7 @@ Before a slot is read, it is checked, and what it lacks is created. At the end, 
 log.
 
 A `SlotPlan` describes one slot with its publication and its subscribers. Subscribers can share a slot, and a subscriber
-with ``shards=`` has several. A *surplus* slot is left over from a higher number of shards, and is read until it is
-empty.
+with ``shards=`` has several. A surplus slot is read until it is empty.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 Each shard has a replication slot, and a publication whose row filter selects a part of the keys. The change has two
 steps:
-1. Further slots are created, with filters that select no row. A slot outside of the current shards is called *surplus*.
-2. One transaction replaces all filters, and writes a *mark* into the log, at which the readers wait for each other. It
+1. Further slots are created as surplus slots, with filters that select no row.
+2. One transaction replaces all filters, and writes the mark into the log, at which the readers wait for each other. It
    also carries over the slots' stored records, and the state of finished table copies (``snapshot=True``).
 
 Until that transaction commits, nothing has changed for the readers, so the command may be killed anywhere. The next run

@@ -7,8 +7,7 @@ error ends when its cause is fixed, although the old changes are still in the lo
 The log omits a TOAST value, a large value that is stored out of line, if an update has not changed it. Where the
 subscriber's handler takes that value, or may never have got it, the `Reselector` reads it from the table.
 
-A *review* compares the slot's publication with its subscribers (see `publications`). A *gap* is a report that changes
-may have been missed.
+A *review* compares the slot's publication with its subscribers (see `publications`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Turns the rows of logical replication into JSON, without Python values in between.
 
-A row's *image* is the list of its values as the server's texts. `json_object` writes any image. For inserts, the most
-frequent change, a faster function is generated per table. It reads the columns one after another from the raw message,
-and copies the server's text where that is JSON already, as for integers.
+`json_object` writes any image. For inserts, the most frequent change, a faster function is generated per table. It
+reads the columns one after another from the raw message, and copies the server's text where that is JSON already, as
+for integers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Turns the changed rows of logical replication into the objects that handlers take.
 
-A handler takes either a `Change`, or only the new row. `RowDecoder` converts the row's *image*, the list of its values
-as the server's texts, and builds the handler's type through `RowType`. Columns that the type ignores are never
-converted.
+A handler takes either a `Change`, or only the new row. `RowDecoder` converts the row's image, and builds the handler's
+type through `RowType`. Columns that the type ignores are never converted.
 
 There is a fast path for inserts into a `msgspec.Struct`. A function is generated per table and type, which reads the
 columns one after another from the raw message, and creates the object.

@@ -1,7 +1,7 @@
-"""The table ``slot_record``, which has a *record* for each slot: what was known about it at the last check.
+"""The table ``slot_record``, which has a record for each slot: what was known about it at the last check.
 
-`continuity` compares a slot with its record, to notice *gaps* (changes that may have been missed). A subscriber does
-not start without the table and the right to write it (see `rights`). Commands and publishers also work without them.
+`continuity` compares a slot with its record, to notice gaps. A subscriber does not start without the table and the
+right to write it (see `rights`). Commands and publishers also work without them.
 """
 
 from __future__ import annotations

@@ -1,16 +1,14 @@
 """The `Source` for the changes of one table, or for messages in the write-ahead log.
 
 Each shard of the table has a replication slot and a `LogReader`. The readers put changes into the source's queue,
-through one `Feed` per shard. The subscriber's *pump*, the loop that runs its handlers, fetches them from there and
-settles them. The readers then confirm the settled position to the server.
+through one `Feed` per shard. The subscriber's pump fetches the changes from there and settles them. The readers then
+confirm the settled position to the server.
 
 Two things complicate fetching:
 - The pump keeps the order only within each key. But a truncation concerns all keys, and an update of a primary key
   concerns the old key too. Such a *crossing* change waits here until it can overtake no other change, and the later
   changes of its keys wait for it.
-- In a *fan-out*, several processes read the same changes from a slot each, and an inbox decides which process handles a
-  change. The inbox records that decision as a *mark*. A process *follows* while the others keep winning, and then
-  leaves each change to them for a moment.
+- In a fan-out, a process follows while the others keep winning, and then leaves each change to them for a moment.
 """
 
 from __future__ import annotations

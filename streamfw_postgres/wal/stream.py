@@ -6,7 +6,7 @@ transport, because asyncpg does not know the streaming protocol (PostgreSQL manu
 Messages go to a `PgoutputDecoder`, and its events into the list `events`, from which the reader takes them. Reading
 from the socket pauses for two reasons:
 - The events have more than `max_bytes`. So a large transaction does not have to fit into memory.
-- After each read, the stream *lingers* for a millisecond. Otherwise client and server would wake each other for every
+- After each read, the stream lingers for a millisecond. Otherwise client and server would wake each other for every
   row, which costs both two or three times the CPU. While other processes handle the changes (`reads_slowly`), it
   lingers longer once it has caught up.
 
