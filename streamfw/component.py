@@ -56,8 +56,8 @@ class UsingSubscriber(msgspec.Struct, frozen=True, kw_only=True):
     - `store`: the broker in whose transaction its handler runs, if any.
     - `app`: the name of its app.
     - `middleware`: all its middleware, the outermost first.
-    - `marked`: True if the handler's effects happen only once provided that an `Inbox` records the message as handled
-      in the same transaction. Such a record is called a *mark*.
+    - `marked`: True if the handler's effects happen only once provided that an `Inbox` marks the message in the same
+      transaction.
     """
 
     where: str

@@ -1,4 +1,4 @@
-"""Lists how brokers differ in behaviour that streamfw's common guarantees (its *promises*) do not cover.
+"""Lists how brokers differ in behaviour that streamfw's promises do not cover.
 
 This helps a user who moves an app to another broker. It describes subscribers with plain names and default options. The
 result has one phrase for each subject, such as ``"long handlers": "may run for any time"``.

@@ -3,11 +3,9 @@
 ``status``, the dashboard and the app's log print the findings. The input is a queue's counts (`Depth`) and its state
 (`Diagnosis`). A finding adds no state of its own: it is `grave` exactly if the diagnosis is not `ok`. No I/O.
 
-- A queue is *left behind* if the app no longer has its group or its name. It is *behind* if its messages wait too long.
-- A process is *silent* if it has stopped renewing its report in the database.
-- A *relay* forwards the messages of an outbox to their broker. `outbox_wait` returns None for a queue that is no
-  outbox.
-- `queue.log` is set for a group that reads the change log of a database. A *gap* means that changes may be missing.
+- A queue is *behind* if its messages wait too long.
+- `outbox_wait` returns None for a queue that is no outbox.
+- `queue.log` is set for a group that reads the change log of a database.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 That points to a local fault, such as a wrong password. A *replica* is one subscriber in one process. A process knows
 only its own failures (`Diagnosis.fails_all`), but ``status`` and the dashboard read several processes, and pass each
-*reading* to `ReplicaComparison.add`. No I/O.
+reading to `ReplicaComparison.add`. No I/O.
 
 A success elsewhere counts only if it came after the failures were reported. Otherwise every outage of a service that
 all processes call would blame the process that noticed it first.

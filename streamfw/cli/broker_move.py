@@ -8,8 +8,8 @@ the app with the other broker as its default. `show_moves` prints four parts:
 4. The guarantees that would differ for each handler.
 
 A *feature* is something that a call asks for at run time, such as a delay, so the build cannot check it. `FeatureUses`
-searches the handlers' source code for such calls. The *provider* of a feature is the broker, the app's *store* (the
-database that supplies what a broker lacks), or `REFUSED`.
+searches the handlers' source code for such calls. The *provider* of a feature is the broker, the app's store, or
+`REFUSED`.
 """
 
 from __future__ import annotations

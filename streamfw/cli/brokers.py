@@ -1,7 +1,7 @@
 """Chooses the broker of a command: ``--broker``, the broker of ``--app``, or the configured ``default``.
 
 In all functions, `url` is the value of ``--broker`` and `app` that of ``--app``. A `Place` is a broker together with
-the subscriptions that the app has on it. The *store* is the app's database for transactions, schedules and the outbox.
+the subscriptions that the app has on it.
 
 A printed command has a URL without secrets. If that names a broker of the app or of the configuration, the command uses
 that broker, with its password and options. See `streamfw.config.command_urls`.

@@ -4,8 +4,7 @@ A *guarantee* is a sentence about what a subscriber can rely on with its broker 
 transactions. With ``--broker``, the app is built a second time on that broker, and `broker_move` shows the differences.
 With ``--connect``, a `StartPreview` then reads the servers.
 
-`Built.declared` returns the subscribers as the code has them. An `internal` subscriber is the *relay* that forwards the
-messages of an outbox.
+`Built.declared` returns the subscribers as the code has them. An `internal` subscriber is the relay of an outbox.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The dashboard: queues, subscribers and dead letters in a browser (extra ``dashboard``).
 
 Run ``streamfw dashboard``, or mount `Dashboard` in a web application.
+
+A *watcher* is a background task that polls a broker or the app's processes, and a *reading* is the result of one poll.
+A *flow* is the rates and the last reports of one subscriber.
 """
 
 try:

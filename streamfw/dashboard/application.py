@@ -1,8 +1,7 @@
 """The dashboard as an ASGI application: its routes, and the checks before each of them.
 
 A GET request names a page in `PAGES`, and a POST request names a "change" in `_CHANGES`. `Access` decides who may read
-and who may change. Each handler gets the `Site`, which holds the *watchers*: the background tasks that poll the brokers
-and the app's processes. A *reading* is the result of one poll.
+and who may change. Each handler gets the `Site`, which holds the watchers.
 """
 
 from __future__ import annotations

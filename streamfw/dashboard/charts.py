@@ -1,8 +1,7 @@
 """Turns the dashboard's time series into paths for SVG, in a box of 100 by 100 that the page stretches.
 
-The templates call these functions. `depth_series` and `flow_series` make series from the stored *readings* (the results
-of the dashboard's polls), and `chart` draws any series. A "depth" is the waiting messages of a queue, and a "flow" the
-rates of a subscriber. x = 100 is the present, and y = 100 is the value zero.
+The templates call these functions. `depth_series` and `flow_series` make series from the stored readings, and `chart`
+draws any series. A "depth" is the waiting messages of a queue. x = 100 is the present, and y = 100 is the value zero.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """The dashboard's confirmation page and form for retrying or cancelling the jobs that were selected in the list.
 
-A job is a message whose state is recorded in a database, the store. A job's *key* is its id as the store has it, and
-its *round* rises each time its dead letter is requeued.
-
 `selected` renders the confirmation, and its name is that page's URL. The page sends back a token for each job that it
 has shown as affected, with the job's round and key. `change_selected` skips a job whose round has changed. So a form
 that is sent twice does not run a job again that has failed once more.

@@ -3,9 +3,7 @@
 Each renders a template of the same name. Pages that refresh themselves show only the last readings of the watchers,
 except for `jobs` and `schedules`. The other pages query their broker once. A letter is a dead letter.
 
-A *watcher* polls a broker or the app's processes in the background, and a *reading* is the result of one poll. A *flow*
-is the rates and the last reports of one subscriber. A `QueueKey` is (broker, name, group), so ``key[:2]`` identifies a
-queue or topic for all its groups.
+A `QueueKey` is (broker, name, group), so ``key[:2]`` identifies a queue or topic for all its groups.
 """
 
 from __future__ import annotations

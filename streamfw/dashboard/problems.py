@@ -1,16 +1,15 @@
 """Lists what needs attention in the last readings. No I/O.
 
-A reading is one poll of a broker's queues or of the app's processes. A problem is grave if work has stopped. This
-module is a view: states come from `streamfw.observe.diagnosis` and from health, and their wording from
-`administration.findings`. It adds only what takes a series of readings, such as a trend, and that is never grave.
+A problem is grave if work has stopped. This module is a view: states come from `streamfw.observe.diagnosis` and from
+health, and their wording from `administration.findings`. It adds only what takes a series of readings, such as a trend,
+and that is never grave.
 
 `problems_of` is called for each page. It collects problems in this order: outages of brokers, the brokers' own reports,
 the app's processes, queues, and subscribers. One cause should give one problem, so the later steps leave out what an
 outage or a queue already explains.
 
-A `Diagnosis` is the state of a consumer group with its reason, and a `Finding` words that for people. A *flow* is the
-rates and the last reports of one subscriber. The state "away" means that a broker is unreachable. A "silent" process
-has stopped reporting.
+A `Diagnosis` is the state of a consumer group with its reason, and a `Finding` words that for people. The state "away"
+means that a broker is unreachable.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ The states, the most severe first:
 - ``standby``: another process owns the messages.
 - ``unknown``: the broker does not show whether a process reads the queue.
 
-Messages are *in work* if they are fetched and not yet settled. A process is *silent* if it has stopped renewing its
-report in the database. A *log* here is the change log of a database, such as the write-ahead log of Postgres.
+Messages are *in work* if they are fetched and not yet settled. A "log" here is the change log of a database, such as
+the write-ahead log of Postgres.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Describes in plain words what a broker guarantees to a subscriber, for ``streamfw check`` and `App.snapshot`.
 
-The description has two parts. The *promises* (`PROMISES`) are the guarantees that all brokers give, unless a broker
-declares an *exception*. A `Standing` lists the exceptions for one subscriber. The second part, such as retries, delays
-and order, follows from the broker's `Capabilities`.
+The description has two parts. The first is the promises (`PROMISES`). A `Standing` lists their exceptions for one
+subscriber. The second part, such as retries, delays and order, follows from the broker's `Capabilities`.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Recognises the queues of an outbox by their names, and explains why messages wait there.
 
-An outbox stores messages in a database until a *relay* forwards them to their broker. It has three kinds of queues:
+An outbox has three kinds of queues:
 
 - ``outbox.NAME``, the *common* queue, has the messages of all apps for the broker NAME.
-- ``outbox.NAME.to-DIGEST`` has the messages for one *target*, a particular address of that broker.
-- ``outbox.NAME.to-DIGEST.DIGEST``, perhaps with ``.left``, is a *held* queue. It has the messages for one topic or
-  queue that the broker refuses.
+- ``outbox.NAME.to-DIGEST`` has the messages for one address of that broker.
+- ``outbox.NAME.to-DIGEST.DIGEST``, perhaps with ``.left``, has the messages that were set aside for one topic or queue
+  that the broker refuses.
 
 Such a queue may have no group, and then looks like a misspelt name to the command line and the dashboard. But it holds
 committed messages, which must not be discarded. `streamfw.outbox.routing` names these queues.
@@ -35,7 +35,7 @@ class OutboxWait(NamedTuple):
 def outbox_wait(name: str, refused_name: str = "") -> OutboxWait | None:
     """Return why messages wait in the outbox's queue `name`, or None if it is no queue of an outbox.
 
-    For a held queue, `refused_name` is the name that its messages were published to.
+    For a queue of rows that were set aside, `refused_name` is the name that its messages were published to.
     """
     match = _OUTBOX_QUEUE_NAME.fullmatch(name)
     if match is None or name.endswith(".dead"):

@@ -1,9 +1,8 @@
 """Finds out which of streamfw's guarantees hold for a subscriber.
 
-The *promises* are the guarantees that all brokers give. `PROMISES` has them under short keys, such as
-``"poison message"``. A promise that does not hold for a subscriber is an *exception* (not a Python one). An `Exemption`
-names such promises and the reason. For example, the memory broker is exempt from ``"delivery"``, because its messages
-die with the process.
+`PROMISES` has the promises under short keys, such as ``"poison message"``. A promise that does not hold for a
+subscriber is an *exception* (not a Python one). An `Exemption` names such promises and the reason. For example, the
+memory broker is exempt from ``"delivery"``, because its messages die with the process.
 
 An exception has one of two origins. A broker declares it in `Broker.exemptions_of`, or it follows from the capabilities
 and the subscription, on any broker. The other promises hold only if the broker has made a declaration, even an empty

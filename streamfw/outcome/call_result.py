@@ -1,12 +1,11 @@
 """Tells the layers within a handler's call whether to commit or roll back its writes.
 
-Transactions, providers (functions in ``Depends``) and ORMs must end before the worker decides the outcome. And "it
-raised" is not the right test: a handler that raises `Ack` has succeeded, and one that returns `Retry` has not. In a
-batch, some messages may succeed while others fail. So these functions predict the worker's decision, assuming that no
-layer further out changes the result.
+Transactions, providers and ORMs must end before the worker decides the outcome. And "it raised" is not the right test:
+a handler that raises `Ack` has succeeded, and one that returns `Retry` has not. In a batch, some messages may succeed
+while others fail. So these functions predict the worker's decision, assuming that no layer further out changes the
+result.
 
-An *answer* is the outcome or error that the result gives for one message; see `reading`. All functions raise what
-`read` raises.
+All functions raise what `read` raises.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
-"""Reads the result of a handler's call as one `Answer` per message: the outcome or error that it gives for that
-message.
+"""Reads the result of a handler's call as one `Answer` per message.
 
 A raised exception is read like a returned one. For a batch of three messages, for example:
 
 - None gives three successes.
-- ``Retry()`` or a `ValueError` gives the same answer for all three. Its origin is the whole *call*.
+- ``Retry()`` or a `ValueError` gives the same answer for all three. Its origin is the whole call.
 - ``[None, Retry(), None]`` or a `PartialFailure` gives each *element* its own answer.
 
 A *value* is any result that is neither an outcome nor an error. For a single message it means success. `decide` then

@@ -1,9 +1,9 @@
 """Decides how each message of a handler's call ends. No I/O, and no state.
 
-The input is one *answer* per message, the outcome or error that the handler gave for it, and the subscriber's options.
-The result is one `Ending` per message. Together they are the *verdict*. There are four steps:
+The input is one answer per message, and the subscriber's options. The result is the verdict, with one `Ending` per
+message. There are four steps:
 
-- An answer *requests* an outcome: by being one, by a *rule* of ``on_error=``, or by the default for its error.
+- An answer requests an outcome: by being one, by a rule of ``on_error=``, or by the default for its error.
 - The message's attempts and ``dead_letter=`` limit that outcome. A retry after the last attempt becomes a dead letter,
   and a dead letter becomes a `Drop` if there is no queue for it.
 - The messages of a batch share an error of its call, and the rollback of its transaction. But no message is discarded

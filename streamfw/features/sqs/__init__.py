@@ -1,5 +1,5 @@
-"""A server with the API of Amazon SQS, which `streamfw sqs serve` runs. It is built on the *shared reader*, which lets
-many processes claim single messages from a log. An SQS queue is such a log, read by the group `sqs`.
+"""A server with the API of Amazon SQS, which `streamfw sqs serve` runs. It is built on the shared reader. An SQS queue
+is a log, read by the group `sqs`.
 
 Besides the differences from Amazon that the manual lists, there are these rare ones:
 

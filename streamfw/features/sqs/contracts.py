@@ -1,8 +1,7 @@
 """The interface that a back end implements to store the queues of the SQS server.
 
-A queue is a log of messages plus a stored `Definition` with its attributes. The *shared reader* lets clients claim
-single messages from that log, as the group `sqs`. The server gets a `Catalog` from the back end's `SqsStore`, and from
-the catalog a `StoredQueue` for each queue.
+A queue is a log of messages plus a stored `Definition` with its attributes. The server gets a `Catalog` from the back
+end's `SqsStore`, and from the catalog a `StoredQueue` for each queue.
 
 All I/O raises `BrokerError`. Times are seconds since 1970 on the store's clock.
 """

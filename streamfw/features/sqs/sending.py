@@ -1,7 +1,7 @@
 """The SQS operations ``SendMessage`` and ``SendMessageBatch``, which `endpoint.py` calls.
 
 A single send is handled as a batch of one. Each valid entry becomes a record of the queue's log, with its message group
-as the key. In a FIFO queue, it also gets a deduplication *token*, and the store skips a message whose token was used in
+as the key. In a FIFO queue, it also gets a deduplication token, and the store skips a message whose token was used in
 the last five minutes.
 """
 

@@ -5,7 +5,7 @@ a broker under tests, streamfw must know the real databases. But Django overwrit
 creates a test database. So the real names are recorded beforehand. If that was missed, a new process loads the settings
 again.
 
-An *address* is a broker's normalized URL (`Broker.address`), by which databases are compared.
+Databases are compared by their normalized URLs (`Broker.address`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Builds the context of the admin's two templates for tasks: the list, and the page of one task.
 
-Each task of Django is stored as a *job*, a message with a record of its state. `views.py` calls these functions. A
-task's *round* counts how often it was requeued from its dead letters. The pages send it back with each action, so that
-a repeated form does nothing.
+`views.py` calls these functions. The pages send a task's round back with each action, so that a repeated form does
+nothing.
 """
 
 from __future__ import annotations

@@ -3,9 +3,8 @@
 Each request opens its own connections to the database, and closes them again. A retry can be slow in a long queue,
 because no index finds a message by its id.
 
-Each task of Django is stored as a *job*: a message, and a record of its state. A task that has failed for good is a
-dead letter (`is_letter`). To retry it means to requeue that dead letter. To retry a task that still waits for its next
-attempt means to end its delay.
+A task that has failed for good is a dead letter (`is_letter`). To retry it means to requeue that dead letter. To retry
+a task that still waits for its next attempt means to end its delay.
 """
 
 from __future__ import annotations

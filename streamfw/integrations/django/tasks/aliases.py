@@ -1,10 +1,9 @@
 """The aliases of `settings.TASKS` that use this backend: their queues, their options, and the checks of both.
 
-An *alias* is one entry of `settings.TASKS`, such as "default". Each of its queues becomes a subscriber. The tasks of
-the queue "mail" in that alias are published to the name "tasks.default.mail", and its handler is called "tasks_mail".
+Each queue of an alias becomes a subscriber. The tasks of the queue "mail" in the alias "default" are published to the
+name "tasks.default.mail", and its handler is called "tasks_mail".
 
-A *mistake* is an error in the settings. The private checks yield pairs of a subscript such as `['OPTIONS']['keep']`,
-which locates the mistake, and a text.
+The private checks yield pairs of a subscript such as `['OPTIONS']['keep']`, which locates a mistake, and a text.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The backend that Django's task API calls: it enqueues tasks and reads their results.
 
-A call of a task is stored as a *job* in one of the project's databases: a message in a queue, and a *record* with its
-state and result. Both are written on Django's own connection, so an `enqueue` inside `atomic()` commits or rolls back
-with the caller's other writes. `worker.py` builds the app that runs the tasks.
+A call of a task is stored as a job in one of the project's databases. Its message and its record are written on
+Django's own connection, so an `enqueue` inside `atomic()` commits or rolls back with the caller's other writes.
+`worker.py` builds the app that runs the tasks.
 
 `client()` returns the blocking app through which this process publishes, and its `Jobs`, which reads the records.
 """

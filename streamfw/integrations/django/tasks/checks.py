@@ -1,7 +1,6 @@
 """Django's system checks for an alias of ``settings.TASKS``.
 
-An *alias* is one entry of that setting. Django calls `Backend.check` for each alias, which calls `check_alias`. A
-*mistake* is an error in the settings.
+Django calls `Backend.check` for each alias, which calls `check_alias`.
 """
 
 from __future__ import annotations

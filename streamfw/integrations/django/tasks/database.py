@@ -1,8 +1,7 @@
 """Finds the broker that stores Django's tasks in one of its databases, and builds the app that enqueues them.
 
-The tasks live in a broker with the URL `django://` or `django://alias`. Each task is a *job*: a message, plus a record
-of its state that the component `Jobs` keeps. The worker and the web processes must agree on that broker, so both use
-`broker_of_tasks`.
+The tasks live in a broker with the URL `django://` or `django://alias`. The worker and the web processes must agree on
+that broker, so both use `broker_of_tasks`.
 """
 
 from __future__ import annotations

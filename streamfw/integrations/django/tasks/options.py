@@ -1,6 +1,6 @@
 """The options of one task, from ``@task(..)`` and from ``settings.TASKS``.
 
-A *mistake* is an invalid option. The checks here yield pairs of the option's name and a text that says what is wrong.
+The checks here yield pairs of the option's name and a text that says what is wrong.
 """
 
 from __future__ import annotations

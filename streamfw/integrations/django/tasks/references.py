@@ -1,7 +1,7 @@
 """Finds the tasks that ``settings.TASKS`` names, and the mistakes that show only when those tasks are imported.
 
 The options `tasks` and `schedules` of an alias name tasks by their import paths. The system checks and the start of a
-worker call `reference_mistakes`. A *mistake* is an error in the settings.
+worker call `reference_mistakes`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Turns the stored record of a task into Django's `TaskResult`.
 
-streamfw runs each call of a task as a *job*. `Details` has the job's state, the history of its attempts and its result.
+streamfw runs each call of a task as a job. `Details` has the job's state, the history of its attempts and its result.
 `Call` is the message's body, with the task's path and arguments. Django's classes are frozen dataclasses, so some
 fields are set with `object.__setattr__`.
 """

@@ -1,8 +1,8 @@
 """The entries of the option `schedules` in `settings.TASKS`, which enqueue a task periodically.
 
 An example is `"nightly": {"task": "shop.tasks.report", "cron": "0 3 * * *"}`. Each entry becomes a schedule of the
-worker's app, and each of its runs (*firings*) enqueues the task. A *mistake* is an error in an entry. It is reported
-with a subscript such as `['cron']`, which locates it.
+worker's app, and each of its firings enqueues the task. A mistake in an entry is reported with a subscript such as
+`['cron']`, which locates it.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Builds the app that runs Django's tasks, with one subscriber for each queue and for each schedule.
 
-`manage.py streamfw run` uses `app`. Each *alias* (entry of `settings.TASKS`) has queues and schedules. A queue's
-handler runs tasks; see `running.py`. A schedule's handler gets a *firing*, the message for one due time, and enqueues
-its task. The app also gets two components: `WorkerStart` imports the project, and `TaskJobs` keeps the state and the
-result of each task.
+`manage.py streamfw run` uses `app`. Each alias has queues and schedules. A queue's handler runs tasks; see
+`running.py`. A schedule's handler gets a firing, and enqueues its task. The app also gets two components: `WorkerStart`
+imports the project, and `TaskJobs` keeps the state and the result of each task.
 """
 
 from __future__ import annotations

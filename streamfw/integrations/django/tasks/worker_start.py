@@ -1,6 +1,6 @@
 """Prepares the Django project when a worker process for its tasks starts.
 
-It imports the modules with tasks, and sets up logging and child processes. It also warns of tasks that are *stranded*
+It imports the modules with tasks, and sets up logging and child processes. It also warns of tasks that are stranded
 in a database which the settings no longer choose, and of handlers that this app will never run.
 """
 
