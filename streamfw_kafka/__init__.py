@@ -1,4 +1,11 @@
-"""Kafka broker for streamfw, built on aiokafka: ``kafka://host:port`` and ``kafka+tls://``."""
+"""Kafka broker for streamfw, built on aiokafka: ``kafka://host:port`` and ``kafka+tls://``.
+
+- A *node* is one Kafka server.
+- An offset is *open* from its fetch until it is settled. A partition's position is its lowest open offset.
+- A *span* is a range of offsets in one partition.
+- A *shared group* (`Shared`) reads a topic without a consumer group, and keeps its progress in a journal. Kafka has
+  only a copy of that progress, the *mirror*, which is committed under the group's name plus `MIRROR_SUFFIX`.
+"""
 
 from typing import Annotated, TypeAlias
 

@@ -1,12 +1,10 @@
 """An open connection to a Kafka cluster: publishes, opens a source per subscription, and serves administration.
 
-Most methods implement an interface of the core, and delegate to `publish/`, `consume/` or `admin/`. A *source* is the
-object from which a subscriber fetches its messages. There are four kinds:
+Most methods implement an interface of the core, and delegate to `publish/`, `consume/` or `admin/`. There are four
+kinds of sources:
 - `KafkaSource`, the usual one, is a member of a consumer group.
 - `ReplySource` and `BroadcastSource` read a topic from its end, without a group.
-- A subscription with `Shared` uses the *shared reader*, through the methods inherited from `SharedTopics`. Its
-  processes share partitions, and keep their progress in a store. Kafka has only a copy of that progress, the *mirror*,
-  under the group's name plus `MIRROR_SUFFIX`.
+- A subscription with `Shared` uses the shared reader, through the methods inherited from `SharedTopics`.
 """
 
 from __future__ import annotations

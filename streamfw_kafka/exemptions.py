@@ -1,5 +1,4 @@
-"""The promises that Kafka does not keep, and its other differences from the usual broker. A *promise* is a guarantee
-that streamfw gives on every broker by default, such as "a crash counts as an attempt".
+"""The promises that Kafka does not keep, and its other differences from the usual broker.
 
 `KafkaBroker` reports both for each subscription. An `Exemption` names promises of `streamfw/contracts/promises.py`, and
 says what happens instead.

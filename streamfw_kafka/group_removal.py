@@ -6,8 +6,8 @@ Kafka cannot delete single records, so the topic keeps them, and only the group'
   That text has a map of the finished offsets after the committed one (`finished_word`), and the group's next member
   skips them.
 
-The group's retry topic is treated like its topic. A *span* is the range of offsets from a partition's commit to its
-end. A `Portion` reports one finished step of the removal.
+The group's retry topic is treated like its topic. Each span reaches from a partition's commit to its end. A `Portion`
+reports one finished step of the removal.
 """
 
 from __future__ import annotations

@@ -3,10 +3,9 @@
 It also creates topics, deletes records, and commits for groups without members. Each `KafkaConnection` has one
 `Cluster`, which its sources, its publisher and the commands share.
 
-A *node* is one Kafka server. A request about a partition goes to the partition's leader, and one about a group to the
-group's coordinator. Both can move, so most methods define one try as an inner function, and `with_backoff` repeats it.
-Responses are aiokafka's tuples, with the fields in the order of Kafka's protocol guide. An error code of 0 means
-success.
+A request about a partition goes to the partition's leader, and one about a group to the group's coordinator. Both can
+move, so most methods define one try as an inner function, and `with_backoff` repeats it. Responses are aiokafka's
+tuples, with the fields in the order of Kafka's protocol guide. An error code of 0 means success.
 
 A parameter `action` says what a request is for, as in "creating topic 'x'", and goes into error messages.
 """

@@ -16,8 +16,7 @@ A dead letter stays if another group reads the original topic and is not known t
 might replace a later record of its key in a compacted topic. Access rules can hide groups and the topic's cleanup
 policy, and an unknown policy counts as compaction.
 
-A *shared group* reads a topic without a consumer group. It is known here by its *mirror*, a copy of its progress that
-is committed under the group's name plus `MIRROR_SUFFIX`.
+A shared group is known here by its mirror.
 """
 
 from __future__ import annotations

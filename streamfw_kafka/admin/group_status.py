@@ -1,12 +1,12 @@
 """Status of consumer groups: how far each has read, and what holds it back.
 
-Only a process itself knows which of its messages are open, that is, fetched and not yet settled. So it stores these
-facts with each commit, in the text that Kafka keeps beside a committed offset ("metadata"):
+Only a process itself knows which of its messages are open. So it stores these facts with each commit, in the text that
+Kafka keeps beside a committed offset ("metadata"):
 
     open=3 read=5100 due=1764500400 since=1764496800
 
-Here 3 messages before offset 5100 are not settled. The oldest of them is at the committed offset. *since* is the time
-at which it became the oldest (seconds since 1970). In a retry topic, *due* is when the first waiting message may run.
+Here 3 messages before offset 5100 are not settled. The oldest of them is at the committed offset. ``since`` is the time
+at which it became the oldest (seconds since 1970). In a retry topic, ``due`` is when the first waiting message may run.
 Groups of other programs store other texts or none. Their facts are unknown.
 
 The same text has a map of the finished messages after the committed offset (`finished_in`: one digit per offset, 0 if

@@ -3,8 +3,7 @@
 The server refuses such changes while a group has members. A group's *retry topic*, ``<topic>.<group>.retry``, belongs
 to that group alone, so its records are deleted with the group.
 
-A *shared group* reads a topic without a consumer group, and keeps its progress in a store. Kafka has only a copy of
-that progress, the *mirror*. Such a group cannot be changed here.
+A shared group cannot be changed here, because Kafka has only its mirror.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Mirrors: the copy of a shared group's position that Kafka stores.
 
-A *shared group* (`Shared`) lets several processes read one partition. It is no consumer group, and keeps its progress
-in a *journal*, an append-only list of rows in a store. The mirror makes the group known without that store, for example
-to ``status``, or to a consumer group that takes its place.
+The mirror makes the group known without the store of its journal, for example to ``status``, or to a consumer group
+that takes its place.
 
 A mirror is committed for the group ``<group>.streamfw-shared``, which has no members. (The group's own name may have
 members for other topics, and Kafka then refuses commits from outside.) The committed offset is the first unfinished

@@ -6,11 +6,8 @@ into messages that are waiting, delayed and being handled, and gives the age of 
 group's commits and from the facts that members store beside them (`group_status`). The ages come from reading the first
 unread records.
 
-Terms:
-- A *queue* is a topic as one group sees it, together with that group's retry topic.
-- A *span* is a range of offsets in one partition.
-- A *shared group* reads a topic without a consumer group. It is known by its `mirrors`, a copy of its progress that is
-  committed under the group's name plus `MIRROR_SUFFIX`.
+A *queue* is a topic as one group sees it, together with that group's retry topic. A shared group is known by its
+`mirrors`.
 
 Access rules may hide topics and groups, and a topic may be deleted during the query. A count that is unknown is None.
 """

@@ -1,9 +1,9 @@
 """`Committer`: commits the offsets of a group member, at intervals and before its partitions move.
 
 Messages are settled in any order, but Kafka stores one offset per partition. The committed offset is the partition's
-*position*: its lowest *open* offset, which is fetched and not yet settled.
+position.
 
-Each offset is committed with a text (Kafka's "metadata") that holds *facts* for `status` and for the partition's next
+Each offset is committed with a text (Kafka's "metadata") that holds facts for `status` and for the partition's next
 owner: the open messages, the attempts, and the finished later messages. So a partition may need a commit even if its
 position has not moved.
 

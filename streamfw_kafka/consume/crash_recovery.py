@@ -4,20 +4,15 @@ To blame a crash on a message, the next owner of its partition must know which m
 each handler would cost far more than most handlers. So normally a source only commits that it owns a partition (see
 `protocol.attempts`), and the first crash counts for no message. After a crash:
 
-- The next owner is *careful*. It delivers only messages that can start at once, and first *announces* them: it names
-  their offsets in a commit. This lasts until the partition's old messages are finished, or for `MAX_CAREFUL_COMMITS`
-  commits. A poison message further on causes another uncounted crash, nearer to the committed offset each time.
-- A crash now counts for the announced messages. A message with two crashes is a *suspect*. Suspects run in ever smaller
-  groups, and finally *solo*: alone, while all other handlers of the process wait. `streamfw.brokerkit.suspects` has
-  these rules.
-- A message that has crashed its process while it ran solo, and has reached its limit, is *condemned*. It becomes a dead
-  letter without another run.
+- The next owner is careful. It delivers only messages that can start at once, and first announces them: it names their
+  offsets in a commit. This lasts until the partition's old messages are finished, or for `MAX_CAREFUL_COMMITS` commits.
+  A poison message further on causes another uncounted crash, nearer to the committed offset each time.
+- A crash now counts for the announced messages. A message with two crashes is a suspect. Suspects run in ever smaller
+  groups, and finally solo. `streamfw.brokerkit.suspects` has these rules.
+- A message that has crashed its process while it ran solo, and has reached its limit, is condemned.
 
 No commit announces a message that cannot run, because its retry delay is not over or another subscriber runs a suspect
 solo.
-
-The *pump* is the subscriber's loop, which runs the handlers. A *lane* is the messages of one key or partition, which
-run one after another.
 """
 
 from __future__ import annotations

@@ -8,9 +8,8 @@ this process first prepared to join, so that nothing published since is skipped.
 beginning all the same: those that were added later, those of the retry topic, and those of a topic that is new to a
 pattern or was created again.
 
-A *shared group* (`Shared`) reads a topic without a consumer group, and commits a copy of its progress, the *mirror*
-(`admin/mirrors.py`). If a shared group of the same name has read the topic before, the consumer group continues from
-that mirror.
+If a shared group of the same name has read the topic before, the consumer group continues from its mirror
+(`admin/mirrors.py`).
 """
 
 from __future__ import annotations

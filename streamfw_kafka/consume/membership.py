@@ -1,9 +1,7 @@
 """Membership in a consumer group: which partitions this member owns, and what is committed.
 
-`GroupJoiner` creates a `Membership` for each consumer, and aiokafka calls it as its rebalance listener. An *epoch* is
-the time for which the member owns a partition and reads it without a jump. An offset is *open* from its fetch until it
-is settled. The *pump* is the subscriber's loop, which runs the handlers: `pump.hold` pauses it, and `pump.release`
-resumes it. A *generation* is Kafka's number for one assignment of the group.
+`GroupJoiner` creates a `Membership` for each consumer, and aiokafka calls it as its rebalance listener. `pump.hold`
+pauses the pump, and `pump.release` resumes it. A *generation* is Kafka's number for one assignment of the group.
 
 aiokafka rebalances eagerly. All partitions are revoked and then assigned again, most of them to the same member. In
 between, `is_assigned` is false and nothing is delivered:
@@ -23,9 +21,8 @@ open without any suspension in between. It would not be enough to compare epochs
 lasted through a whole rebalance returns records that were read after our seek, and they would be lost.
 
 A commit is sent under the generation in which we got the partitions, or not at all. There is no suspension between that
-check and the request. A refused commit is dropped, and the next one is computed from scratch. If the group has removed
-this member (it was *fenced*), nothing is committed and nothing is kept, because other members own the partitions
-already.
+check and the request. A refused commit is dropped, and the next one is computed from scratch. If this member was
+fenced, nothing is committed and nothing is kept, because other members own the partitions already.
 
 A member that cannot reach the server does not learn that it was removed. Shortly before its session can end, it stops
 starting handlers, and an ordered subscriber cancels the running ones. It continues after the next accepted heartbeat.

@@ -11,13 +11,12 @@ membership, and the runtime opens the source again. The findings:
 - *Stalled*: The partition has more records, a fetch is waiting, the partition is not full, and its position has not
   moved for `STALL_AFTER` seconds. After twice that time the source is opened again. If it then stalls at the same
   offset, the next attempt takes twice as long.
-- *Blocked*: The partition is *full*: it is not read further, because it has reached `open_limit` or `window_limit`
-  after one unsettled message. The client is not at fault, and a new source would read the same message again, so this
-  is only reported.
-- *Fenced* (removed from the group), *no heartbeats*, *joining* and *no partitions* are explained at their methods.
+- *Blocked*: The partition is full, behind one unsettled message. The client is not at fault, and a new source would
+  read the same message again, so this is only reported.
+- "Fenced", "no heartbeats", "joining" and "no partitions" are explained at their methods.
 
-A partition's `watermark` tracks its *open* offsets, which are fetched and not settled. `watermark.position` is the
-lowest of them, and `watermark.end` is the next offset to read.
+A partition's `watermark` tracks its open offsets. `watermark.position` is the lowest of them, and `watermark.end` is
+the next offset to read.
 
 The monitor has its own clock, which advances by at most two seconds per check. So if the process was suspended or
 blocked for an hour, that hour does not count as a stall.

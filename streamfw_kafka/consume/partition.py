@@ -1,11 +1,11 @@
 """The state of a partition that this member owns, and the deliveries that come from it.
 
-An `OwnedPartition` lasts for one *epoch*: from the partition's assignment until it is lost or seeked.
+An `OwnedPartition` lasts for one epoch.
 
-Messages are settled in any order, but Kafka stores one offset per partition. An offset is *open* from its fetch until
-it is settled. The *position* is the lowest open offset, and is what a commit stores. For example, if 10 to 14 are
-fetched and only 10, 11 and 13 are settled, the position is 12. The text beside a commit (Kafka's "metadata") carries
-the rest of the state to the next owner, such as that 13 is finished; see `OwnedPartition.commit_text`.
+Messages are settled in any order, but Kafka stores one offset per partition. A commit stores the position. For example,
+if 10 to 14 are fetched and only 10, 11 and 13 are settled, the position is 12. The text beside a commit (Kafka's
+"metadata") carries the rest of the state to the next owner, such as that 13 is finished; see
+`OwnedPartition.commit_text`.
 
 A `Watermark` tracks the open offsets. Its `hold` opens offsets, its `resolve` settles them, and its `end` is the next
 offset to read.

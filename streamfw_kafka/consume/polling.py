@@ -1,7 +1,6 @@
 """Chooses the partitions for each call of aiokafka's ``getmany``.
 
-- A partition is *full*, and not read further, while it has too many open (unsettled) messages, or the oldest is too far
-  back. It is left out of ``getmany``, which keeps its buffer. ``pause`` would discard the buffer.
+- A full partition is left out of ``getmany``, which keeps its buffer. ``pause`` would discard the buffer.
 - ``getmany`` empties the buffers in the order of their arrival. With a backlog in one partition, the others would have
   to wait for thousands of messages. So partitions that were not served in this round come first.
 - aiokafka reads ahead into its own buffer while handlers run.

@@ -1,8 +1,8 @@
 """Source for a Kafka topic: delivers records, accepts settlements in any order, and commits one offset per partition.
 
-The subscriber's loop, the *pump*, calls this source. A message takes these steps:
+The pump calls this source. A message takes these steps:
 
-1. `fetch` returns it. The read (`RecordReader.read`) has marked its offset as *open*.
+1. `fetch` returns it. The read (`RecordReader.read`) has marked its offset as open.
 2. If its handler fails, the retry waits in one of two places:
    - Usually it waits in the pump, and its offset stays open. `note_attempt` records the attempt and the delay, which
      the next commit stores for a later owner of the partition.

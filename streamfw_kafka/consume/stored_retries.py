@@ -3,8 +3,8 @@
 A retry with a short delay waits in its own partition, and the text beside the group's committed offset has its attempt
 and due time. One with a long delay is a copy in the group's retry topic.
 
-This module finds the offsets of both kinds (as *spans*, ranges of offsets), and then reads their records. It rebuilds
-each partition's state from its commit, with the same `OwnedPartition` that a member uses.
+This module finds the spans of both kinds, and then reads their records. It rebuilds each partition's state from its
+commit, with the same `OwnedPartition` that a member uses.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Exactly once from Kafka to Kafka: commits what a handler publishes together with the offset of its message.
 
-`TransactionalProducers` keeps the producers of one source. `KafkaTransaction` is the transaction of one *unit of work*:
+`TransactionalProducers` keeps the producers of one source. `KafkaTransaction` is the transaction of one unit of work:
 one message, or one batch of one partition. To *fence* a producer is to make the server refuse its further requests.
 
 Each partition has a transactional producer, whose id is made from group, topic and partition. The new owner of a

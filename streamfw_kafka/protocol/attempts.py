@@ -20,9 +20,6 @@ words:
   *tick*, a tenth of a second. It is a word of its own, because earlier readers of version 2 refuse longer rows.
 - ``errors``: the last errors of the first rows, if they fit.
 
-A message that has seen several crashes runs *solo*: while no other handler runs in its process, so that a further crash
-can be blamed on it.
-
 Times are those of the owner's wall clock. A next owner whose clock is behind waits no longer than the whole delay. If
 the text is too short for exact times, they are rounded up, so that many are equal and compress well. If it is still too
 short, notes are left out.

@@ -1,7 +1,7 @@
 """Patches the consumers and producers of aiokafka, so that they connect through our `Link` objects.
 
-A *link* is a connection to one node (a Kafka server), with our login, quota and timeout handling. aiokafka's client has
-no hook for making a connection, so `use_links` replaces its methods that connect and that request metadata.
+A *link* is a connection to one node, with our login, quota and timeout handling. aiokafka's client has no hook for
+making a connection, so `use_links` replaces its methods that connect and that request metadata.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Reads records from one offset to another, without a consumer group. For commands, dead letters and replies.
 
-A *span* is the range of offsets to read in one partition. Typical use::
+It reads one span of each partition. Typical use::
 
     async with reading(nodes, {tp: (start, end)}) as reader:
         while records := await reader.next_records():

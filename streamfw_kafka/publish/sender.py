@@ -6,9 +6,9 @@ after a rejected batch, which blocks the partition. So this module replaces it, 
 requests and connections.
 
 Each partition has a `SendQueue` with batches. Records are appended to the last batch until it is full or sent. Each
-*node* (server) has one task. It takes the first batch of every partition that the node leads, sends them in one
-request, and continues when the response has arrived. Records that arrive meanwhile go into the next request. A
-partition never has more than one batch under way, so retries do not change the order.
+node has one task. It takes the first batch of every partition that the node leads, sends them in one request, and
+continues when the response has arrived. Records that arrive meanwhile go into the next request. A partition never has
+more than one batch under way, so retries do not change the order.
 
 A queue with batches is *active*, and is in one of three places: in the `ready` list of its leader, in the request under
 way, or waiting for the timer of its backoff or for a compression.

@@ -3,9 +3,6 @@
 The shared reader lets several processes claim single messages of one partition. So each process reads scattered
 offsets, for which a consumer would have to seek and discard its buffers.
 
-A *chunk* is the result of one fetch. An *address* is a partition and an offset in one integer:
-``partition << OFFSET_BITS | offset``.
-
 There are two caches. The first has whole chunks, and evicts the least recently used ones. The second keeps those
 records of evicted chunks whose messages are still unfinished.
 """

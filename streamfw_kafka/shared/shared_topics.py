@@ -1,10 +1,7 @@
 """The part of a Kafka connection that serves shared readers: it checks options, opens logs and administers groups.
 
-With ``Shared(Topic(..), store=..)``, the processes of a *shared group* claim single messages of a topic, without a
-consumer group. The core implements that for any *log*, and `TopicLog` makes a topic such a log.
-
-A shared group keeps its progress in a *journal*, an append-only list of rows in a store. A *replica* is the group's
-state as read from that journal. Kafka has a copy of the progress, the *mirror*.
+With ``Shared(Topic(..), store=..)``, the processes of a shared group claim single messages of a topic, without a
+consumer group. The core implements that for any log, and `TopicLog` makes a topic such a log.
 """
 
 from __future__ import annotations
@@ -108,8 +105,7 @@ class SharedTopics(SharedLogConnection):
             if isinstance(subscription.source, Shared):
                 with suppress(Removed, MissingTopic):  # the group's journal or its topic does not exist
                     async with self._inspect_group(subscription.source, subscription.group) as (log, replica):
-                        # The *epoch* of a log is its topic's id. With another one, the group has not read this topic
-                        # yet.
+                        # With another epoch, the group has not read this topic yet.
                         if not log.has_epoch(replica.machine.epoch):
                             continue
                         # Drop the entry that came from the mirror, and the entry for the topic without a group.

@@ -1,17 +1,13 @@
 """Reads a Kafka topic for a `Shared` subscriber, whose processes claim single messages instead of whole partitions.
 
-Such a group is no Kafka consumer group. It records its progress in a *journal*, an append-only record in a database.
-Its *reader* in each process calls `survey` to learn which records are new, claims some of them in the journal, and
-calls `read` to get their bodies. `TopicLog` answers these calls from Kafka. `SharedTopics` opens it.
+The group's reader in each process calls `survey` to learn which records are new, claims some of them in the journal,
+and calls `read` to get their bodies. `TopicLog` answers these calls from Kafka. `SharedTopics` opens it.
 
-- An *address* is a partition and an offset in one integer: `(partition << OFFSET_BITS) + offset`.
-- A *survey* is one poll for new records. A *scan* lists the key hashes of a range of addresses.
-- A *chunk* is a fetched range of records. Chunks are cached, so `read` can reuse the records that a survey has fetched.
-- The *epoch* is the topic's id. It changes if the topic is deleted and created again.
+- A survey polls once for new records. A scan lists the key hashes of a range of addresses.
+- Chunks are cached, so `read` can reuse the records that a survey has fetched.
 - A *term* is Kafka's leader epoch. It shows whether a failover has truncated records that were already scanned. The
   partition then *reuses* their addresses for other records.
-- The *mirror* is a copy of the group's position that is committed to Kafka, so that it survives a loss of the journal;
-  see `mirrors`.
+- The mirror lets the group's position survive a loss of the journal; see `mirrors`.
 """
 
 from __future__ import annotations
