@@ -1,4 +1,16 @@
-"""RabbitMQ broker for streamfw: ``amqp://user:password@host/vhost`` and ``amqps://``."""
+"""RabbitMQ broker for streamfw: ``amqp://user:password@host/vhost`` and ``amqps://``.
+
+- A *plain name*, as in ``@subscriber("orders")``, is an exchange with one queue per group.
+- A subscription's *plan* (`TopologyPlan`) lists the queues, exchanges and bindings that it needs.
+- A message's *route* is its exchange and routing key.
+- *Retry queues* have a TTL, and keep a message until its retry or delay is due. A *ladder* (`RetryLadder`) is a chain
+  of them. Each is a *rung*, and lasts 1, 2, 4, 8 and so on seconds.
+- The *attempt log* (`AttemptLog`) is a queue in which all processes of a group share records, such as the attempts and
+  delays of messages that are retried in a process.
+- A *returned* message is one that the server delivers again. Only `amqp` and `publish` mean an unroutable one.
+- To *park* deliveries is to acknowledge them in a transaction that is never committed. That stops the server's
+  ``consumer_timeout`` for them, while the queue still counts them as unsettled.
+"""
 
 from typing import Annotated, TypeAlias
 

@@ -4,9 +4,7 @@ While the app is built, `capabilities_of` and `exemptions_of` say what RabbitMQ 
 `mistakes` lists the errors in its configuration. When the app starts, `new_connection` creates the `RabbitConnection`,
 which does the I/O.
 
-A subscription's `source` is a `RabbitQueue`, a `Stream`, or None for a *plain name* such as ``@subscriber("orders")``.
-A plain name is an exchange with one queue per group. *Retry queues* are queues with a TTL, in which the server holds a
-message until its retry or delay is due.
+A subscription's `source` is a `RabbitQueue`, a `Stream`, or None for a plain name such as ``@subscriber("orders")``.
 """
 
 from __future__ import annotations

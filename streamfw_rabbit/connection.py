@@ -3,11 +3,8 @@
 The app calls its methods, which mostly delegate to the subpackages `consume`, `stream`, `publish` and `admin`. The
 functions at the end check the configuration of a subscription. `RabbitBroker` also uses them while the app is built.
 
-- A *source* delivers the messages of one subscription. `Subscription.source` is something else: the user's
-  `RabbitQueue` or `Stream`, or None for a plain name such as ``"orders"``.
-- A *plan* lists the queues, exchanges and bindings that a subscription needs; see `topology.TopologyPlan`.
-- A *supervisor* (`ConnectionSupervisor`) keeps one AMQP connection up, and reconnects it.
-- An *attempt log* is a queue that stores the attempts of messages that are retried in the process; see `AttemptLog`.
+`Subscription.source` is not the source that is opened here, but the user's `RabbitQueue` or `Stream`, or None for a
+plain name.
 """
 
 from __future__ import annotations

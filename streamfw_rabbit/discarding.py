@@ -10,9 +10,6 @@ one message.
 
 A queue with a single active consumer gives messages only to that consumer. So in the last two cases its group must be
 stopped. Messages that a consumer has already fetched are invisible here, and stay.
-
-A *ladder* is a chain of retry queues, in which messages wait for a delay; see `RetryLadder`. The *attempt log* is a
-queue that stores the attempts of messages; see `AttemptLog`.
 """
 
 from __future__ import annotations

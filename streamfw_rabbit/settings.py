@@ -5,7 +5,7 @@ Examples of URLs:
 - ``amqp://user:password@h1:5672,h2:5672/vhost?heartbeat=30``
 - ``amqps://h1,h2/?ca=/etc/rabbitmq/ca.pem``
 
-A *mistake* is a sentence that describes an invalid option. All mistakes are raised together, as one `ValueError`.
+All mistakes are raised together, as one `ValueError`.
 """
 
 from __future__ import annotations

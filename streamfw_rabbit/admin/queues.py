@@ -1,8 +1,8 @@
 """Counts the waiting messages and the consumers of queues, for `Administration.queues`.
 
 AMQP cannot list queues. So the names are derived from the app's subscriptions, and each queue is asked with a passive
-declaration. A subscription's *plan* (`plan_of`) has the name of its queue. Its *ladders* are its chains of retry
-queues. `Subscription.listed_at` is the name under which its dead letters are stored.
+declaration. A subscription's plan (`plan_of`) has the name of its queue. `Subscription.listed_at` is the name under
+which its dead letters are stored.
 """
 
 from __future__ import annotations

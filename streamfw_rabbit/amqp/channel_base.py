@@ -1,13 +1,13 @@
 """`BaseChannel`: the part of a `Channel` that does not touch the socket. `Channel` describes its public methods and
 attributes.
 
-It wraps a channel of aiormq (*the library*), and does four things:
+It wraps a channel of aiormq, and does four things:
 
 - Calls that have a reply, such as `consume` and `qos`, go through aiormq. They finish even if the caller is cancelled,
   because aiormq would close the channel of an interrupted call.
 - Acknowledgements and publishes are encoded here, and written by the derived class.
-- It matches publisher confirms to publishes. The server numbers the publishes of a channel from 1, and confirms them by
-  that *sequence number*. The result goes to the caller's `Receipts`, which have one slot per message.
+- It matches publisher confirms to publishes, by their sequence numbers. The result goes to the caller's `Receipts`,
+  which have one slot per message.
 - When the channel ends, it fails the unconfirmed publishes.
 """
 
@@ -210,11 +210,7 @@ class BaseChannel(ABC):
         rejected: Sequence[int] = (),
         requeued: Sequence[int] = (),
     ) -> None:
-        """See `Channel.commit`. All frames are sent in one write.
-
-        To *park* deliveries is to acknowledge them in a transaction that stays uncommitted. That stops the server's
-        ``consumer_timeout`` for them, while the queue still counts them as unsettled.
-        """
+        """See `Channel.commit`. All frames are sent in one write."""
         # The rollback withdraws the parked acknowledgements. Without it, the commit would remove unhandled messages.
         first_method = commands.Tx.Rollback() if self._is_transactional else commands.Tx.Select()
         self._is_transactional = True

@@ -1,8 +1,8 @@
 """Makes one attempt to connect to one RabbitMQ host, and defines the options for it.
 
-`ConnectionSupervisor` calls `connect` for each attempt. `connect` opens the socket itself, lets aiormq (*the library*)
-do the AMQP handshake on it, and wraps the result in a `ServerConnection`. A failure becomes `BrokerRefused` if a person
-has to act, such as for a wrong password, and otherwise `BrokerUnavailable`.
+`ConnectionSupervisor` calls `connect` for each attempt. `connect` opens the socket itself, lets aiormq do the AMQP
+handshake on it, and wraps the result in a `ServerConnection`. A failure becomes `BrokerRefused` if a person has to act,
+such as for a wrong password, and otherwise `BrokerUnavailable`.
 
 A `Secret` is a password or token that comes from a file or a function, and so may change.
 """

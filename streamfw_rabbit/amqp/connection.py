@@ -1,7 +1,7 @@
 """`ServerConnection`: one AMQP connection, from the end of its handshake until it ends. A `ConnectionSupervisor` then
 replaces it.
 
-It wraps a connection of aiormq (*the library*), and adds these things:
+It wraps a connection of aiormq, and adds these things:
 
 - It chooses channel numbers itself. aiormq may reuse a number whose close is not complete, and the server then closes
   the whole connection.

@@ -2,7 +2,7 @@
 
 Decoding every frame with aiormq costs much CPU time. So deliveries, returns and confirms are parsed by
 `frame_parser.FrameParser`, and acknowledgements and publishes are written directly to the socket, once per iteration of
-the event loop. aiormq (*the library*) still handles the handshake, calls with a reply, and closing.
+the event loop. aiormq still handles the handshake, calls with a reply, and closing.
 
 aiormq accepts a custom socket (`TransportFactory`), and `FastSocketFactory` gives it one with two hooks:
 
@@ -14,8 +14,8 @@ Sharing a socket with aiormq has three consequences:
 
 - aiormq counts the frames that it sees as signs of life, and on a busy connection it may see none for long. So a
   heartbeat frame is inserted for it between two frames, at most once a second.
-- A frame of ours behind a Channel.Close or CloseOk is an error of the whole *connection* (504). aiormq closes channels
-  by itself and shows that late. So a channel is marked as closed as soon as aiormq writes such a frame. Our buffered
+- A frame of ours behind a Channel.Close or CloseOk is an error of the whole connection (504). aiormq closes channels by
+  itself and shows that late. So a channel is marked as closed as soon as aiormq writes such a frame. Our buffered
   frames are sent before anything that aiormq writes.
 - A channel's sink exists from before its Channel.Open until its CloseOk.
 """

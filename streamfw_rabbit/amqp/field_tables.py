@@ -1,9 +1,9 @@
 """Encodes and decodes the field tables of AMQP 0-9-1 in RabbitMQ's dialect. A field table holds message headers or
 arguments.
 
-A table is a sequence of entries. Each has a name (a *short string*: one byte of length, then the text), a type letter,
-and the value. For example, ``{"a": "hi"}`` is the byte 1, ``a``, ``S``, the length 2 in four bytes, and ``hi``. The
-type letters are at https://www.rabbitmq.com/amqp-0-9-1-errata.html, section 3.
+A table is a sequence of entries. Each has a name (a short string), a type letter, and the value. For example,
+``{"a": "hi"}`` is the byte 1, ``a``, ``S``, the length 2 in four bytes, and ``hi``. The type letters are at
+https://www.rabbitmq.com/amqp-0-9-1-errata.html, section 3.
 
 Unlike in pamqp (the library under aiormq), a value that was read is written again as the same kind of value: a byte
 array is a `bytearray`, and a string that is no UTF-8 is `bytes`. Floats have 64 bits. Names keep their order, and names

@@ -15,7 +15,7 @@ The numbers in the code are these byte offsets from the start of a frame:
 - In a content header frame, 11: the size of the body (64 bits). 19: the properties.
 
 A message is a method frame (deliver or return), a content header frame, and as many body frames as needed. Frames of
-other channels may come in between. A *short string* is one byte of length, followed by the text.
+other channels may come in between.
 
 The stream is *damaged* if a frame lacks its end mark, has an unknown type, or has a size far beyond `frame_max`. From
 then on, everything is returned unchanged.

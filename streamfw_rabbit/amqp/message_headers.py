@@ -12,9 +12,9 @@ Message id and timestamp (whole seconds) are properties too.
   ``CC`` and ``BCC``. The last two are instructions to the server, and a copy of the message would be routed again.
   These names cannot be published.
 
-A *copy* is a message that streamfw publishes again, for a retry or a requeue. A message's *route* is its exchange and
-routing key. A copy travels by another route, so headers preserve the original one. The server records each time that it
-dead-letters a message in the header ``x-death``, with the latest event first.
+A *copy* is a message that streamfw publishes again, for a retry or a requeue. A copy travels by another route, so
+headers preserve the original one. The server records each time that it dead-letters a message in the header
+``x-death``, with the latest event first.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Encodes and decodes the AMQP properties of a message, such as its content type, id and header table.
 
 Layout (AMQP 0-9-1, 4.2.6.1): 16 bits of flags say which properties are present. Their values follow, beginning with the
-highest flag. In a content header frame, all this follows the size of the body. A *short string* is one byte of length,
-followed by the text.
+highest flag. In a content header frame, all this follows the size of the body.
 
-A mandatory publish carries its *sequence number* on the channel in `SEQUENCE_HEADER`, which identifies it if the server
+A mandatory publish carries its sequence number on the channel in `SEQUENCE_HEADER`, which identifies it if the server
 returns it as unroutable. `encode` appends that header, and `decode` hides it.
 """
 

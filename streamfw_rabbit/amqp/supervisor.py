@@ -180,7 +180,7 @@ class ConnectionSupervisor:
     async def side_declarations(self, doing: str = "declaring") -> AsyncIterator[aiormq.Channel]:
         """Like `declarations`, on a separate connection, which must not read messages.
 
-        For requests that some servers refuse by closing the *connection* (503, or 541 for features that are not
+        For requests that some servers refuse by closing the connection (503, or 541 for features that are not
         permitted any more).
         """
         side = self.side_connection(self.options)
@@ -194,7 +194,7 @@ class ConnectionSupervisor:
     async def on_own_connection(self, doing: str = "declaring") -> AsyncIterator[DeclaringChannel]:
         """Like `declarations`, on a separate connection, for reading a queue.
 
-        Some queues refuse that by closing the *connection* (540, 541).
+        Some queues refuse that by closing the connection (540, 541).
         """
         self._check_usable()
         try:

@@ -1,7 +1,7 @@
 """Computes which acknowledgements to send for a channel's settled delivery tags. Does no I/O.
 
-Handlers finish in any order, and one frame per message would be slow. A tag is *settled* when the process is done with
-its message, and *acknowledged* once `take_acks` has returned a frame that covers it.
+Handlers finish in any order, and one frame per message would be slow. A tag counts as settled when the process is done
+with its message, and *acknowledged* once `take_acks` has returned a frame that covers it.
 
 The server numbers the deliveries of a channel 1, 2, 3 and so on. A *multiple*, ``ack(n, multiple=True)``, acknowledges
 all unacknowledged deliveries up to `n` in one frame. It may pass over tags that were acknowledged singly before. But a
@@ -9,8 +9,8 @@ tag that is acknowledged twice closes the channel (406), even if it is the one t
 
 Example: tags 1, 2, 4 and 5 are settled, and 3 is not.
 
-1. `take_acks` returns one multiple for 2. Tag 3 is the *gap*, which delays 4 and 5.
-2. If the gap lasts too long, the caller has it *stepped over*: 4 and 5 are acknowledged singly, and 3 becomes a
+1. `take_acks` returns one multiple for 2. Tag 3 is the gap, which delays 4 and 5.
+2. If the gap lasts too long, the caller has it stepped over: 4 and 5 are acknowledged singly, and 3 becomes a
    *skipped* tag.
 3. While there are skipped tags, no multiple may be sent, because it would include them. Once 3 is settled, multiples
    begin again.

@@ -1,10 +1,8 @@
 """`ChannelLifecycle`: opens, replaces and closes the channels of a `RabbitSource`, which uses one after another.
 
-The *pump* is the subscriber's loop that runs handlers. `hold` pauses it, `release` resumes it, and `quiesce` waits
-until no handler runs.
+`hold` pauses the pump, `release` resumes it, and `quiesce` waits until no handler runs.
 
-**Opening** builds everything in order: wait for the connection, declare, set the prefetch, consume. The source is
-*live* after the server's ConsumeOk, and otherwise *away*.
+**Opening** builds everything in order: wait for the connection, declare, set the prefetch, consume.
 
 **A lost channel.** All its unsettled deliveries are lost, and the server delivers them again to any consumer. The pump
 is notified at once, so it starts no handler for them. `fetch` raises, and the pump then has the source reopened.

@@ -8,8 +8,7 @@ even if no handler has started.
 **Choosing the prefetch.** It begins with what the workers can start at once. It grows only with the *pace*, the number
 of messages settled per second: by a factor of eight per step, up to one second of work, and never to more than a
 quarter of the server's timeout. A fast handler has a prefetch of a thousand after three steps. The prefetch also never
-exceeds the subscription's byte limit, estimated from the average body. *Held* messages, which wait in the process for a
-retry or a limit, do not count against the prefetch.
+exceeds the subscription's byte limit, estimated from the average body. Held messages do not count against the prefetch.
 
 If the pace drops, messages go back when another process could start them (see `PrefetchTuner`), or when they have
 waited for almost half of the server's timeout. The consumer pauses until the workers have capacity, and then begins

@@ -9,8 +9,8 @@ cases.
 it. The source then requeues the messages that no handler has started. It keeps the timeout from applying to running
 messages, and to all messages of a consumer that cannot requeue single ones, such as an ordered one:
 
-- Before 4.3, it *parks* them: it acknowledges them in a transaction that it does not commit (see `parking`). That fails
-  in the rare case that the server checks at the very moment of an acknowledgement.
+- Before 4.3, it parks them (see `parking`). That fails in the rare case that the server checks at the very moment of an
+  acknowledgement.
 - From 4.3 on, it *lifts* the timeout with a consumer argument (`LIFTED_TIMEOUT`). Otherwise the queue would take back
   the overdue messages, and give them to another process while they or their keys still run here.
 """

@@ -7,10 +7,9 @@ Theory of operation
     requeued singly. If the server took them back, another process would start keys that still run here.
 
     Before 4.3, the timeout belongs to the channel, and covers the deliveries that have no acknowledgement. In an AMQP
-    transaction, an acknowledgement reaches the queue only with the commit. So late deliveries are *parked*: they are
-    acknowledged in a transaction that is never committed. For the queue they stay unsettled, and they return if the
-    channel ends. Real acknowledgements are sent between a rollback and a commit, and then the remainder is parked
-    again.
+    transaction, an acknowledgement reaches the queue only with the commit. So late deliveries are parked. For the queue
+    they stay unsettled, and they return if the channel ends. Real acknowledgements are sent between a rollback and a
+    commit, and then the remainder is parked again.
 
     The server may check its timeout in the moment between the rollback and the parking. So all of it is one write, and
     such writes have a delay between them. A channel cannot leave transactions, so they begin with the first late
@@ -40,10 +39,10 @@ def can_park(server_version: tuple[int, ...]) -> bool:
 
 
 class Parking:
-    """Sends all acknowledgements of a channel through AMQP transactions, once the channel has had a *late* delivery.
+    """Sends all acknowledgements of a channel through AMQP transactions, once the channel has had a late delivery.
 
-    A delivery is late if the server's timeout is near for it. While there is one, each commit is followed by parking
-    all other deliveries; see `Channel.commit`. Acknowledgements are collected, and one background task commits them.
+    While there is one, each commit is followed by parking all other deliveries; see `Channel.commit`. Acknowledgements
+    are collected, and one background task commits them.
     """
 
     def __init__(self, channel: Channel) -> None:

@@ -3,8 +3,7 @@
 A quorum queue puts a returned message behind those returned earlier. So a consumer with a smaller prefetch, which takes
 a part of the returned messages and returns it again, changes their order.
 
-The size is stored in the *attempt log*, a queue in which all processes share records; see `AttemptLog`. A *standby* is
-a consumer that waits for its turn as the queue's single active consumer.
+The size is stored in the `AttemptLog`.
 
 - A process that needs a larger prefetch stores it, and replaces its channel. The standbys then become active one after
   another, before the new channel does. Each reads the record, and replaces its channel too.

@@ -1,12 +1,8 @@
 """`PrefetchTuner`: reacts when prefetched messages are stuck in this process, behind slow handlers or behind a key that
 waits.
 
-Each `RabbitSource` has one. While the source has unsettled deliveries, the tuner checks five times a second. Terms:
-
-- The *pump* is the subscriber's loop that runs handlers. It *holds* messages that wait for a retry or a limit, or
-  behind a message of their key that does.
-- *Ready* messages still wait in the queue.
-- A *standby* is a consumer that waits for its turn as the queue's single active consumer.
+Each `RabbitSource` has one. While the source has unsettled deliveries, the tuner checks five times a second. *Ready*
+messages are those that still wait in the queue.
 
 **Without ordering**, messages that have waited here for half a second are requeued if another process can start them.
 That is likely if the queue has another consumer and nothing ready. Before RabbitMQ 4.3 a requeue counts towards the
@@ -16,10 +12,10 @@ delivery limit, so it is not done without these signs.
 such a consumer cannot change. So the channel is replaced by one with a larger prefetch. All consumers must agree
 on that prefetch; see `PrefetchAgreement`.
 
-**Displacement.** From RabbitMQ 4.0 on, a consumer with a higher priority *displaces* the active one. The queue then
-delivers nothing until the displaced consumer has settled all its messages, so one waiting key would stop all others.
-The server notifies neither consumer. The sign is that messages stay ready although the prefetch is not full. The
-displaced consumer then *yields*: it replaces its channel, which returns its messages in order.
+**Displacement** (from RabbitMQ 4.0 on). The queue delivers nothing until a displaced consumer has settled all its
+messages, so one waiting key would stop all others. The server notifies neither consumer. The sign is that messages stay
+ready although the prefetch is not full. The displaced consumer then *yields*: it replaces its channel, which returns
+its messages in order.
 
 A queue that others have declared may delete messages at its delivery limit. So a message of such a queue is requeued
 only if it has never come back before.

@@ -1,6 +1,6 @@
 """`QueueSetup`: the work of a `RabbitSource` on the server that does not depend on its channel.
 
-- Before each new consumer, it declares the queue with its exchanges and bindings, as the subscription's *plan* lists
+- Before each new consumer, it declares the queue with its exchanges and bindings, as the subscription's plan lists
   them.
 - Consuming from a damaged quorum queue closes the whole connection. After such a close, it tests the queue on a
   separate connection first.

@@ -3,18 +3,16 @@ message is found.
 
 The sources of queues and of streams use it. Terms:
 
-- A *returned* message is a redelivered one.
-- A *killer* is a poison message, which crashes its process. A *suspect* may be one, and runs apart from other messages.
-- The *pump* is the subscriber's loop that runs handlers. To *deliver* a message here means to hand it to the pump.
-- A *lane* is the deliveries of one key, which run one after another.
+- A *killer* is a poison message, which crashes its process.
+- To *deliver* a message here means to hand it to the pump.
 - `recovered` is a message's count of crashes. From 2 on, it is a suspect. `ALONE` (100) is added if it ran alone, and
   `SURVIVED` (1000) if it has outlived its time alone. `streamfw.brokerkit.suspects` has the rules.
 
 **The evidence.** RabbitMQ only reports that a message was delivered before. It counts a graceful stop like a crash, and
-a waiting message like a running one. So the evidence is kept in the `AttemptLog`, a store that all processes share. A
-returned message gets a *crash record* there before it is delivered. That record describes the state after a crash, and
-is undone when the message is settled, waits for a retry, or is released in good order. So a record that the next
-process finds is true. A return without a record is no evidence, because an orderly stop causes one too.
+a waiting message like a running one. So the evidence is kept in the `AttemptLog`. A returned message gets a *crash
+record* there before it is delivered. That record describes the state after a crash, and is undone when the message is
+settled, waits for a retry, or is released in good order. So a record that the next process finds is true. A return
+without a record is no evidence, because an orderly stop causes one too.
 
 A message that comes for the first time has no record, until it waits for a retry in the process. So a killer goes
 through these steps:
@@ -23,7 +21,7 @@ through these steps:
 2. It returns, gets a crash record, and crashes again. The next process finds `recovered` 1, and after a further crash
    2.
 3. As a suspect, it runs in ever smaller groups, and finally alone.
-4. Once it has crashed alone and reached its limit, it is *condemned*: it becomes a dead letter without running.
+4. Once it has crashed alone and reached its limit, it is condemned.
 
 **How many at a time.** At first, only as many messages are delivered as can start at once. A killer is among these,
 because the messages before it were acknowledged. Their number per worker, the *stride*, grows with the messages that

@@ -1,13 +1,11 @@
 """`RetryPublisher`: lets a message wait for its retry on the server, instead of in this process.
 
-It publishes a copy to the retry queues, waits for the confirm, and then acknowledges the original. The retry queues
-form a *ladder*, and each of them is a *rung* that holds a message for 1, 2, 4, 8 and so on seconds; see `RetryLadder`.
-A copy with a delay of 5 seconds passes the rungs of 4 and 1 seconds, and then returns to its queue.
+It publishes a copy to the retry queues, waits for the confirm, and then acknowledges the original. A copy with a delay
+of 5 seconds passes the rungs of 4 and 1 seconds, and then returns to its queue.
 
 A rung may be broken:
 
-- If the copy cannot be stored, the retry goes back to the *pump*, the subscriber's loop that runs handlers. It then
-  waits in the process.
+- If the copy cannot be stored, the retry goes back to the pump. It then waits in the process.
 - A queue without a leader blocks a channel for a minute per message. So until a rung has confirmed a copy, and after a
   failure, it gets one copy at a time, on a separate channel. That is a *trial*.
 - Only the first rung of a delay confirms a copy. So if a lower rung has failed, the copy begins there, to test it. The

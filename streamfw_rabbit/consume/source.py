@@ -1,6 +1,6 @@
 """`RabbitSource`: fetches and settles the messages of one subscription to a RabbitMQ queue.
 
-Its caller is the *pump*, the subscriber's loop that calls `fetch`, runs the handlers and calls `settle`.
+Its caller is the pump, which calls `fetch`, runs the handlers and calls `settle`.
 
 The way of a message
     1. The server pushes it to the channel's inbox, up to the prefetch. The channel wakes `fetch`.
@@ -79,8 +79,8 @@ _was_retried: Final = attrgetter("was_retried")
 class RabbitSource(Source):
     """The `streamfw.broker.Source` of one subscription to a queue.
 
-    `plan` lists what is declared for it. `has_retry_queues`: it has retry queues, and with them an *attempt log*, a
-    queue that stores attempts and delays. Without them, it has no `_retry_publisher` and no `_recovery`.
+    `plan` lists what is declared for it. `has_retry_queues`: it has retry queues, and with them an attempt log. Without
+    them, it has no `_retry_publisher` and no `_recovery`.
 
     Its parts are:
 

@@ -8,8 +8,8 @@ Two things change independently:
                     ^                         |                                   |
                     +------------------- forget_channel --------------------------+
 
-A stopped source delivers nothing, but still settles. A source that is not live is *away*. It is also away if the
-server has ended its consumer, although the channel is still open.
+A stopped source delivers nothing, but still settles. Even with an open channel, a source is away if the server has
+ended its consumer.
 
 The source changes the phase, and its `ChannelLifecycle` changes the channel. All other parts only read them.
 """

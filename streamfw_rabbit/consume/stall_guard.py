@@ -5,8 +5,8 @@ for two heartbeat intervals, and gives its messages to other processes. The stal
 iterations of the event loop later. So the pump is paused until the server has replied to a request. If the connection
 has ended, the source has dropped its deliveries by then.
 
-The *pump* is the subscriber's loop that starts handlers. A timer keeps extending a deadline, up to which the connection
-is certainly alive. If the timer or the pump finds that deadline passed, the process has stalled.
+A timer keeps extending a deadline, up to which the connection is certainly alive. If the timer or the pump finds that
+deadline passed, the process has stalled.
 """
 
 from __future__ import annotations

@@ -1,16 +1,12 @@
 """`UnsettledDeliveries`: the deliveries of one channel of a `RabbitSource`, from their arrival to their
 acknowledgement.
 
-A delivery passes these places: the channel's inbox, this object's `_inbox`, perhaps `Recovery`, and the *pump*, which
-is the subscriber's loop that runs handlers. It is *unfetched* in the two inboxes, and *unstarted* after that until its
-handler begins. `record_outcomes` settles it, and `flush_acks` tells the server. All deliveries are lost when the
-channel ends.
+A delivery passes these places: the channel's inbox, this object's `_inbox`, perhaps `Recovery`, and the pump. It is
+*unfetched* in the two inboxes, and *unstarted* after that until its handler begins. `record_outcomes` settles it, and
+`flush_acks` tells the server. All deliveries are lost when the channel ends.
 
-- A *gap* is an unsettled tag that delays the acknowledgement of later ones. To *step over* it is to acknowledge the
-  later tags singly; see `acknowledgements`.
-- A delivery is *late* or *overdue* if it has used almost half of the server's ``consumer_timeout``.
-- Late deliveries that cannot be requeued are *parked*, by an acknowledgement that is never committed; see `Parking`.
-- The body of an unfetched delivery may be in the `BodySpool`.
+`acknowledgements` steps over gaps, and `Parking` parks the late deliveries that cannot be requeued. The body of an
+unfetched delivery may be in the `BodySpool`.
 """
 
 from __future__ import annotations
@@ -356,9 +352,8 @@ class UnsettledDeliveries:
     async def step_down(self) -> None:
         """Return all messages before the channel closes, if the queue would otherwise keep a dead consumer.
 
-        A single active consumer is *displaced* when one with a higher priority waits. From RabbitMQ 4.3 on, a quorum
-        queue keeps a displaced consumer whose channel has ended with unsettled messages, and later stands still
-        (`KEEPS_DISPLACED`). So the messages are requeued first.
+        From RabbitMQ 4.3 on, a quorum queue keeps a displaced consumer whose channel has ended with unsettled messages,
+        and later stands still (`KEEPS_DISPLACED`). So the messages are requeued first.
 
         The server does not report whether our consumer is displaced. If it is not, it would get these messages again,
         behind those in transit. So a second consumer displaces it first, gets them in order, and returns them with the

@@ -2,7 +2,7 @@
 
 A publish takes four steps:
 
-1. Find the *route* of the message's name: the exchange of that name, or else the queue (see `routing`). Routes are
+1. Find the route of the message's name: the exchange of that name, or else the queue (see `routing`). Routes are
    cached. `routing_key_of` gives the routing key.
 2. Send the message on a `ConfirmChannel`, which limits the number of unconfirmed messages.
 3. Wait for the `Receipts`, which get the server's reply for each message of the call.

@@ -1,4 +1,4 @@
-"""Finds the *route* of a name that is published to: the AMQP exchange and routing key to use.
+"""Finds the route of a name that is published to.
 
 - If an exchange has that name, the message goes there. That is the case for a name with subscribers, such as
   ``orders``.

@@ -64,9 +64,9 @@ class SeenMessage(NamedTuple):
 class IdentityTracker:
     """Chooses the message that identifies a stream, for one `ReadSession`.
 
-    `last` is the last message read. `stored` is the message to store with the offset, and lies before the *position*,
-    which is the lowest unfinished offset. If handlers keep lagging behind the reader, `last` never does. So
-    `_candidate` keeps an earlier `last` until the position has passed it.
+    `last` is the last message read. `stored` is the message to store with the offset, and lies before the position. If
+    handlers keep lagging behind the reader, `last` never does. So `_candidate` keeps an earlier `last` until the
+    position has passed it.
     """
 
     __slots__ = ("_candidate", "_last", "stored")

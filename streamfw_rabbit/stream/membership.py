@@ -5,13 +5,13 @@ A RabbitMQ stream has no consumer groups over AMQP 0-9-1. So they are built from
 
 - The *lock* is an exclusive queue. The process that has it reads, and the others stand by.
 - The *reader* (`StreamReader`) is the channel that has the lock and consumes the stream.
-- The *position* is the lowest unfinished offset. A `ReadSession` (`reading`) tracks it.
+- A `ReadSession` (`reading`) tracks the position.
 - The *bookmark* is the group's entry in an `OffsetStore`, where the position is stored. One process owns it at a time.
   Taking it keeps the former owner from storing. Its `witness` identifies a message of the stream.
-- The *pump* is the subscriber's loop that runs handlers. `hold` pauses it, and `release` resumes it.
 
 A `ReadSession` does not depend on a channel. So after a channel has ended, everything stays valid until another process
-takes the bookmark. The next channel continues where reading has stopped.
+takes the bookmark. The next channel continues where reading has stopped. `hold` pauses the pump, and `release` resumes
+it.
 
 `keep_reading` runs in a loop: connect, declare, take the group's lock, check the bookmark, start a reader, and wait for
 its end. Without a reader, no new handlers start, because another process may have taken over, and two processes would

@@ -6,7 +6,7 @@
 
 Facts about the server (3.10.8; also 4.0.5 and 4.3.6 unless noted; https://www.rabbitmq.com/docs/streams):
 
-- A consumer needs a prefetch and acknowledgements. Without acknowledgements, the server closes the whole *connection*
+- A consumer needs a prefetch and acknowledgements. Without acknowledgements, the server closes the whole connection
   (540). Before 4.0 it also did for ``basic.nack``, and before 4.3 for an invalid offset (541). An acknowledgement
   settles nothing. It only allows one more message.
 - The server sends whole *chunks*, the groups of messages that it has written together, and so more than the prefetch.
@@ -48,7 +48,7 @@ _RESOURCE_LOCKED = 405  # AMQP's reply code
 class StreamBounds(msgspec.Struct, frozen=True):
     """Where a stream begins and ends. If all offsets are None, the stream is empty.
 
-    The offsets are from the node's own replica. A *chunk* is a group of messages that the server has written together.
+    The offsets are from the node's own replica.
     """
 
     first: int | None = None  # the first offset

@@ -1,18 +1,18 @@
 """`StreamSource`: delivers the messages of a RabbitMQ stream, accepts settlements in any order, and stores one offset.
 
-Its caller is the *pump*, the subscriber's loop that calls `fetch`, runs the handlers and calls `settle`.
-`GroupMembership` decides in the background whether this process reads. It provides the `reader`, a channel that
-consumes the stream, and the `reading`, a `ReadSession` that tracks offsets.
+Its caller is the pump, which calls `fetch`, runs the handlers and calls `settle`. `GroupMembership` decides in the
+background whether this process reads. It provides the `reader`, a channel that consumes the stream, and the `reading`,
+a `ReadSession` that tracks offsets.
 
-1. `fetch` takes messages from the reader, and marks their offsets as *open*. There is no suspension in between, so a
+1. `fetch` takes messages from the reader, and marks their offsets as open. There is no suspension in between, so a
    message is either open or will be read again.
 2. `settle` marks offsets as finished.
-3. The *position* is the lowest open offset. The membership stores it a few times a second.
+3. The membership stores the position a few times a second.
 
-`Recovery` continues the attempts of redelivered (*returned*) messages, and looks for poison messages among them. But a
-stream does not show which messages were delivered before. So a reading process keeps a record in the *attempt log*, a
-store that the group shares, and removes that record when it closes. If the next process finds any record there, the
-messages up to the stream's end count as returned.
+`Recovery` continues the attempts of returned messages, and looks for poison messages among them. But a stream does not
+show which messages were delivered before. So a reading process keeps a record in the attempt log, and removes that
+record when it closes. If the next process finds any record there, the messages up to the stream's end count as
+returned.
 """
 
 from __future__ import annotations

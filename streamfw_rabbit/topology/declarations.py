@@ -1,14 +1,14 @@
 """Defines which queues, exchanges and bindings a subscription needs and how they are named, and declares them.
 
 `plan_of` turns a subscription into a `TopologyPlan`, without I/O. `declare_plan` creates what the plan lists, or only
-checks that it exists. A subscription has either a `RabbitQueue`, where the user names everything, or a *plain name*.
-For ``@subscriber("orders", group="shop")`` the server gets:
+checks that it exists. A subscription has either a `RabbitQueue`, where the user names everything, or a plain name. For
+``@subscriber("orders", group="shop")`` the server gets:
 
 - A fanout exchange ``orders``.
 - A quorum queue ``orders.shop``, bound to it. (A ``.`` in a group becomes ``+2E``.)
 - The name ``orders.dead`` for dead letters. It is an ordinary name, to which groups can subscribe.
-- When needed, *ladders*, which are chains of queues in which messages wait for a delay (see `retry_queues`):
-  ``orders.shop.retry`` for retries, and ``orders.delay`` for delayed publishing.
+- When needed, ladders (see `retry_queues`): ``orders.shop.retry`` for retries, and ``orders.delay`` for delayed
+  publishing.
 - The *marker* ``orders.shop.retry.0``, an unbound exchange. A queue does not show whose it is, so the marker says that
   ``orders.shop`` is a group's. A publish to the name ``orders.shop`` then does not fall back to that queue. The rights
   for the retry queues cover the marker's name.

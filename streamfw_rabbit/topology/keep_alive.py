@@ -8,9 +8,8 @@ a publish. Reading a message would renew it, but counts towards the delivery lim
 Two background tasks do the work:
 
 - `_run_consumers` gives each wanted queue an idle consumer on a separate connection, and starts again if one ends.
-- `_run_searches` looks for retry queues that other processes have made. It checks each *ladder*, a subscription's chain
-  of retry queues, when the subscriber opens. Later it does so ever more rarely, because the server logs each name that
-  it does not find.
+- `_run_searches` looks for retry queues that other processes have made. It checks each ladder when its subscriber
+  opens. Later it does so ever more rarely, because the server logs each name that it does not find.
 """
 
 from __future__ import annotations

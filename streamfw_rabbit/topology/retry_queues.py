@@ -1,10 +1,9 @@
-"""Retry queues: the server waits for a delay in a chain of queues, a *ladder*, whose times add up to it.
+"""Retry queues: the server waits for a delay in a chain of queues, a ladder, whose times add up to it.
 
 Theory of operation
-    The steps of a ladder, its *rungs*, last 1, 2, 4, 8 and so on seconds. Each rung is an exchange and a queue with the
-    same name (``<ladder>.<milliseconds>``). Its queue holds a message for that time, and then passes it on to the
-    exchange of the next lower rung. The routing key is the delay in seconds as a binary number, with one word per
-    digit::
+    Each rung is an exchange and a queue with the same name (``<ladder>.<milliseconds>``). Its queue holds a message for
+    its time, and then passes it on to the exchange of the next lower rung. The routing key is the delay in seconds as
+    a binary number, with one word per digit::
 
         ...0.0.1.0.1  ->  exchange .4000 --1--> queue .4000 (4 s) --> exchange .2000 --0--> exchange .1000
                                    --1--> queue .1000 (1 s) --> exchange <ladder> --> the destination

@@ -9,8 +9,7 @@ A cluster without a majority responds to a write to its metadata by closing the 
 connection of their own, which lasts for one round.
 
 `RouteMonitor` runs a *round* about every ten seconds. In each round it finds the missing exchanges of all
-subscriptions, and asks each subscription's `RouteRestorer` whether it has to act. A subscription's *plan* lists its
-queue, exchanges and bindings.
+subscriptions, and asks each subscription's `RouteRestorer` whether it has to act.
 """
 
 from __future__ import annotations
