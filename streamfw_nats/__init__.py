@@ -10,6 +10,16 @@ The package imports only public names of streamfw, so it can serve as a model fo
     core_requests               requests to subjects without a stream
     consume/                    the way in; begin with `source`
     admin/                      status, dead letters and purges
+
+- A streamfw *name*, such as ``orders.paid``, is a NATS subject. A subscriber's *group* is a durable JetStream consumer
+  on the stream that covers its subject.
+- The *bucket* is the key-value bucket with the state that a consumer lacks, such as attempts and locks (see `group`).
+- A *note* is the key there with the state of a message that was retried, released or delivered again: its attempt, its
+  due time, its crashes and its *holder*, the process that has it. A first delivery has no note.
+- Each member of a group keeps rewriting a key there. Its *term* is the number of seconds for which such a write is
+  valid.
+- An *inbox* is a subject without a stream, such as the one at which an app receives all replies. It is read over core
+  NATS.
 """
 
 try:

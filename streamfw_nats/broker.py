@@ -1,7 +1,6 @@
 """`NatsBroker`: the options of a NATS server, and what it can do.
 
-This module does no I/O; `NatsConnection` does. A *mistake* is a configuration error that is reported when the app is
-built. An *exemption* is a guarantee of streamfw that this broker does not keep.
+This module does no I/O; `NatsConnection` does.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Judges the settings of the server, and of streams and consumers that others have created. It does no I/O.
 
-A *refusal* is the text for a setting by which the server would lose, hide or leak a subscriber's messages. A *warning*
-is for a loss that the stream's owner has asked for, such as a maximum age.
+It refuses a setting by which the server would lose, hide or leak a subscriber's messages. It warns of a loss that the
+stream's owner has asked for, such as a maximum age.
 
 The settings are the fields of ``StreamConfig`` and ``ConsumerConfig`` in the source of nats-server 2.15. Those that
 this module does not name need no check:

@@ -1,10 +1,8 @@
 """`NatsConnection`: the open state of a `NatsBroker`. It publishes, opens sources, and answers the commands for
 operators.
 
-A subscriber's *group* is a durable JetStream consumer on the stream that covers its subject. `Topology` creates both. A
-*source* fetches and settles the messages of one subscriber. An *inbox* subject, such as the address for replies, has no
-stream and is read over core NATS. For the commands, a *snapshot* is the state of a group as read from the server; it is
-None if the group does not exist.
+`Topology` creates the streams and consumers. For the commands, a *snapshot* is the state of a group as read from the
+server; it is None if the group does not exist.
 """
 
 from __future__ import annotations

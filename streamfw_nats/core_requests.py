@@ -1,9 +1,9 @@
 """Sends requests over core NATS, to subjects that no stream covers.
 
-The app matches a reply with its request by a correlation id, and receives all replies at one subject, its *inbox*. But
-a plain NATS service replies at the reply subject of the NATS protocol, and echoes no header. So each request gets its
-own reply subject and subscription, which adds the correlation id and passes the reply to the inbox. A handler of
-streamfw does not need that, because it replies at the subject in the header ``reply_to``.
+The app matches a reply with its request by a correlation id, and receives all replies at one inbox. But a plain NATS
+service replies at the reply subject of the NATS protocol, and echoes no header. So each request gets its own reply
+subject and subscription, which adds the correlation id and passes the reply to the inbox. A handler of streamfw does
+not need that, because it replies at the subject in the header ``reply_to``.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Lists the guarantees of streamfw that NATS does not keep, and its other differences from the usual broker.
+"""Lists the promises of streamfw that NATS does not keep, and its other differences from the usual broker.
 
-Each guarantee is a *promise* with a short name, such as "any backlog". An `Exemption` has the names of the promises
-that do not hold for a subscription, and the reason as a text for users. `NatsBroker` returns both lists. The *bucket*
-is the key-value bucket in which attempts and locks are stored.
+An `Exemption` has the names of the promises that do not hold for a subscription, and the reason as a text for users.
+`NatsBroker` returns both lists.
 """
 
 from __future__ import annotations

@@ -1,13 +1,12 @@
 """`ConsumerGroup`: access to the state of one subscriber group on the NATS server.
 
 That state has two parts: a durable JetStream consumer, and some keys in a key-value bucket. The consumer counts the
-deliveries of a message, but it cannot tell a retry from a crash, or from a *release* (giving a message back without an
-attempt). It also knows nothing of processes. So the group keeps these facts in keys, each behind the prefix
-``STREAM.CONSUMER``:
+deliveries of a message, but it cannot tell a retry from a crash, or from a release. It also knows nothing of processes.
+So the group keeps these facts in keys, each behind the prefix ``STREAM.CONSUMER``:
 
-- ``note.SEQUENCE`` (`MessageNote`): a *note*, the state of a message that was retried, released or delivered again. It
-  exists until the message is finished. SEQUENCE is the message's number in the stream.
-- ``member.NAME`` (`GroupMember`): a *member*, a process that has the group open.
+- ``note.SEQUENCE`` (`MessageNote`): a note. It exists until the message is finished. SEQUENCE is the message's number
+  in the stream.
+- ``member.NAME`` (`GroupMember`): a process that has the group open.
 - ``lock`` (`GroupMember`): the process that reads an ordered group.
 - ``left`` (`GroupMember`): the last process that has closed the group.
 - ``cut`` (`SequenceList`): the last message that may have been lost on its way to a process.

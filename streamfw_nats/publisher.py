@@ -1,6 +1,6 @@
 """`NatsPublisher`: publishes messages to JetStream streams, and replies and requests over core NATS.
 
-Each message first gets a *route* (`_Route`): to a stream, which confirms it, or over core NATS, which does not. The
+Each message first gets a route (`_Route`): to a stream, which confirms it, or over core NATS, which does not. The
 messages of a call are then sent in *windows*, groups whose confirms are awaited together. The route depends on the
 message's name (its subject), and on these flags of `Outgoing`:
 

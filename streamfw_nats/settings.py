@@ -1,7 +1,6 @@
 """Options of a NATS broker, from its URL and its arguments.
 
-`NatsBroker` calls `normalize_url` and `parse_settings`, and its docstring explains each option. A *mistake* is a
-sentence that tells the user what is wrong.
+`NatsBroker` calls `normalize_url` and `parse_settings`, and its docstring explains each option.
 """
 
 from __future__ import annotations

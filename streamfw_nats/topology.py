@@ -1,8 +1,8 @@
 """`Topology`: finds the streams, consumers and key-value bucket that an app needs, and creates the missing ones.
 
-It changes nothing that exists, but refuses unsafe settings (see `checks`). A *name* is a subject, and a subscriber's
-*group* is a durable consumer. A name belongs to the stream that covers its subject. If there is none, the name gets its
-own stream with interest retention, which keeps a message until every consumer has acknowledged it.
+It changes nothing that exists, but refuses unsafe settings (see `checks`). A name belongs to the stream that covers its
+subject. If there is none, the name gets its own stream with interest retention, which keeps a message until every
+consumer has acknowledged it.
 
 Without a consumer, such a stream confirms messages and drops them. A *placeholder*, a consumer that is never read,
 prevents that. The steps are:

@@ -1,9 +1,8 @@
 """`RedisConnection`: the open connection of a `RedisBroker`. It publishes, opens sources, and answers the commands for
 operators.
 
-A plain name is a Redis stream, and each group of subscribers is a consumer group of it. A `Channel` is Pub/Sub. A
-*source* delivers the messages of one subscription. The methods mostly delegate to the subpackages `publish`, `consume`
-and `admin`, which share one `RedisClient`.
+A plain name is a Redis stream, and each group of subscribers is a consumer group of it. A `Channel` is Pub/Sub. The
+methods mostly delegate to the subpackages `publish`, `consume` and `admin`, which share one `RedisClient`.
 """
 
 from __future__ import annotations

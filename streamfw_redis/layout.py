@@ -4,7 +4,7 @@ script.
 The messages of a name are the entries of the stream ``NAME``, and each group is a consumer group of it. These keys
 exist per group, where ``..`` stands for ``N:NAME:GROUP`` and N is the length of NAME:
 
-- ``streamfw:own:..``, a stream: the group's *own stream*, with its retries and requeued dead letters.
+- ``streamfw:own:..``, a stream: the group's own stream.
 - ``streamfw:members:..``, a hash: the lease and the last sign of life of each consumer.
 - ``streamfw:recovered:..``, a hash: how often the lease of a pending entry has expired, by its id. Under "e" and the
   id, the error of a pending retry.

@@ -1,11 +1,10 @@
 """Removes messages of one group on an operator's command, or the whole group.
 
-A group is a JetStream consumer. The groups of a name share its stream, so a message cannot be deleted for one group. It
-is acknowledged instead, which works only after its delivery. There are three cases:
+The groups of a name share its stream, so a message cannot be deleted for one group. It is acknowledged instead, which
+works only after its delivery. There are three cases:
 
-- An unread message is pulled first. That also pulls the messages before it, which are released again with a *note*: a
-  key in the key-value bucket with the message's state (see `group`). Without the note, their redelivery would count as
-  a crash.
+- An unread message is pulled first. That also pulls the messages before it, which are released again with a note.
+  Without the note, their redelivery would count as a crash.
 - A delivered message that no living process has is acknowledged directly.
 - The retry of an ordered subscriber waits in its process, and so do the later messages of its key. They are listed at
   the bucket's key ``discarded``, and acknowledged. That is done only if the retry's delay is long enough for the

@@ -1,12 +1,9 @@
 """Reads the status of groups and their waiting messages, for operators. Nothing here delivers a message.
 
-A group is a JetStream consumer, which only counts its unfinished messages: `num_pending` were never delivered, and
-`num_ack_pending` were delivered and not acknowledged. The second count mixes running handlers, waiting retries and
-messages of dead processes. `GroupSnapshot` tells these apart by the group's keys in the key-value bucket (see `group`):
-
-- A *note* is the state of a message that was retried, released or delivered again. It has the due time and the
-  *holder*, the process that has the message. A first delivery has no note.
-- A *member* is a process that has the group open. It counts as dead when its *term* has passed since its last write.
+A group's consumer only counts its unfinished messages: `num_pending` were never delivered, and `num_ack_pending` were
+delivered and not acknowledged. The second count mixes running handlers, waiting retries and messages of dead processes.
+`GroupSnapshot` tells these apart by the group's keys in the bucket. The notes have the due times and the holders. A
+member counts as dead when its term has passed since its last write.
 """
 
 from __future__ import annotations

@@ -1,14 +1,10 @@
 """`Claims`: the messages that one source has in flight, from their arrival until the server has their outcome.
 
 A success only needs an acknowledgement. A retry or a release needs more, because JetStream cannot tell them from a
-crash. So the process first writes a *note*, the message's state in the key-value bucket: its attempt, when it is due,
-its crashes and its *holder*, the process that has it (see `group`). Then it sends a *NAK* (negative acknowledgement),
-which returns the message to the server, perhaps with a delay. A redelivery without a note, or with a holder, shows that
-a process has died.
+crash. So the process first writes a note, and then sends a NAK. A redelivery without a note, or with a holder, shows
+that a process has died.
 
-The *pump* is the subscriber's loop, which fetches messages from the source and runs their handlers. A delivery is
-*lost* if the server may have given it to another process. It is *overdue* if its lease has ended while its handler
-runs.
+A delivery is *overdue* if its lease has ended while its handler runs.
 """
 
 from __future__ import annotations

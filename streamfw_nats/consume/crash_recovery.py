@@ -1,16 +1,13 @@
 """Decides when messages that a dead process had may start again, by the rules of `streamfw.brokerkit.suspects`.
 
-One of them may be a poison message that has killed that process. Each message has a count of `crashes` in its *note*,
-its state in the key-value bucket (see `group`). The count decides:
+One of them may be a poison message that has killed that process. Each message has a count of `crashes` in its note. The
+count decides:
 
 - After one crash, a message is delivered only if a worker can start it at once. So the next crash counts only for
   messages that really ran.
-- From the second crash on, it is a *suspect*. Suspects run in ever smaller groups while no other handler runs in the
+- From the second crash on, it is a suspect. Suspects run in ever smaller groups while no other handler runs in the
   process, so that a crash can be blamed on one of them. The `Isolator` arranges that.
-- A message that has crashed alone and has reached its limit is *condemned*. It becomes a dead letter without running
-  again.
-
-The *pump* is the subscriber's loop, which runs the handlers.
+- A message that has crashed alone and has reached its limit is condemned.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """`NatsDelivery`: a message as a JetStream consumer delivers it, with the state that the source tracks for it.
 
 The server's count of deliveries is not the attempt, because releases count too. So a redelivery continues from its
-*note*, the message's state in the key-value bucket (see `group`). A note names a *holder* while a process has the
-message.
+note.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Gets back the messages that the server has delivered to nobody, or to a process that is gone.
 
 The server delivers them again after ``ack_wait``. That is too late for an ordered source, which must not start a later
-message first. The server does not say which messages it waits for, so a *sweep* sends a NAK (a negative
-acknowledgement) for every sequence that may be one. That is only safe while no other process has messages of the group.
+message first. The server does not say which messages it waits for, so a *sweep* sends a NAK for every sequence that may
+be one. That is only safe while no other process has messages of the group.
 
-In an *ordered* source, one process has the group's lock and reads all messages. A *member* is a process that has the
-group open. `Claims` has the messages that this process has in flight, and `Puller` requests more.
+In an ordered source, one process has the group's lock and reads all messages. `Claims` has the messages that this
+process has in flight, and `Puller` requests more.
 """
 
 from __future__ import annotations

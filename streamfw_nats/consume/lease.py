@@ -2,16 +2,16 @@
 outage.
 
 Two things time out on the server. It delivers a message again after the consumer's ``ack_wait``. And another process
-takes the lock of an ordered group after this process's *term*, the time for which its key in the bucket is valid. A
-renewal extends both, ten times per term. After 95 % of a term without a renewal, the lease *expires*:
+takes the lock of an ordered group after this process's term. A renewal extends both, ten times per term. After 95 % of
+a term without a renewal, the lease *expires*:
 
 - Messages that have not started are dropped, because another process may have them.
 - In an ordered source, running handlers are cancelled too. Otherwise they go on, and their success still counts.
 - Afterwards the source waits for a *grace* period before it pulls. If the outage has hit all processes, the others can
   then renew their messages first.
 
-The *pump* is the subscriber's loop, which runs the handlers. `Claims` has the messages in flight, and `Membership` has
-this process's key and the lock. A `Wire` is one connection to the server.
+`Claims` has the messages in flight, and `Membership` has this process's key and the lock. A `Wire` is one connection to
+the server.
 """
 
 from __future__ import annotations

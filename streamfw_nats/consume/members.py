@@ -1,8 +1,7 @@
 """`Membership`: the processes that have a group open, and the lock that lets one of them read an ordered group.
 
-Each process, a *member*, keeps rewriting its key ``member.NAME`` in the key-value bucket. The key ``lock`` names the
-member that reads, and is changed only by compare-and-set on its revision. Each value has a *term*, the seconds for
-which a write is valid.
+Each member keeps rewriting its key ``member.NAME`` in the key-value bucket. The key ``lock`` names the member that
+reads, and is changed only by compare-and-set on its revision. Each value has a term.
 
 No clocks are compared. A key has expired when this process has seen the same revision for the key's whole term. The
 key's owner counts that term from before its write, so the owner has given up by then.

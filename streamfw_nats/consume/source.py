@@ -1,15 +1,13 @@
 """`NatsSource`: fetches and settles the messages of one subscriber group, which is a JetStream consumer.
 
-The *pump*, the subscriber's loop that runs the handlers, calls `fetch` and `settle`. A first delivery goes straight to
-the pump, and its success costs only its acknowledgement.
+The pump calls `fetch` and `settle`. A first delivery goes straight to the pump, and its success costs only its
+acknowledgement.
 
-Anything else leaves a *note*, a key with the message's state in the key-value bucket: a retry, a release, and the start
-of a redelivery. So a redelivery finds its attempt and its due time there, or the evidence of a crash. The server's own
-count of deliveries is never the attempt.
+Anything else leaves a note: a retry, a release, and the start of a redelivery. So a redelivery finds its attempt and
+its due time there, or the evidence of a crash. The server's own count of deliveries is never the attempt.
 
-A *member* is a process that has the group open. In an ordered group, only the member with the lock pulls, and retries
-wait in its process. The other members stand by. Before the member delivers anything, and after any gap in its
-deliveries, it collects all unfinished messages.
+In an ordered group, only the member with the lock pulls, and retries wait in its process. The other members stand by.
+Before the member delivers anything, and after any gap in its deliveries, it collects all unfinished messages.
 
 A full server refuses every write to the bucket. The source then does without all keys except the lock.
 """

@@ -36,8 +36,7 @@ return call('XDEL', KEYS[1], ARGV[2])
 class RedisDeadLetters(DeadLetters):
     """The `DeadLetters` in the stream `name`.
 
-    A requeued message goes to the *own stream* of its group, which holds that group's retries and which no other group
-    reads.
+    A requeued message goes to the own stream of its group, so no other group gets it.
     """
 
     def __init__(self, client: RedisClient, name: str) -> None:

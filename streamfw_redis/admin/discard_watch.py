@@ -1,8 +1,7 @@
 """Lets an ordered source drop the entries that an operator has removed while they waited in its process.
 
 An ordered source keeps a retry, and the entries behind it, in its process. When an operator removes such an entry,
-`GroupRemoval` adds its id to a set in Redis. `watch_discards` polls that set, and makes the *pump*, the loop that runs
-the handlers, forget the entry.
+`GroupRemoval` adds its id to a set in Redis. `watch_discards` polls that set, and makes the pump forget the entry.
 
 The source's next lease renewal would also find that the entry is gone. But that comes later, and the source would then
 give up all of its entries to keep their order.

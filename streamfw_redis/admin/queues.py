@@ -1,8 +1,7 @@
 """Reports the status of streams and groups, shows their waiting messages (`peek`), and removes a group (`withdraw`).
 
 A group's messages are in two streams: the name's shared stream (``STREAM`` in Lua), and the group's own stream
-(``OWN``) with its retries. Each has a sorted set of delayed entries (``LATER``). An entry of a stream is either
-*unread*, or *pending* for a consumer until it is acknowledged.
+(``OWN``) with its retries. Each has a sorted set of delayed entries (``LATER``).
 
 A pending entry is *free* if it waits for the next claim. That is so if it belongs to the pseudo-consumer ``released``,
 or if its consumer has died and its lease has expired.

@@ -1,15 +1,14 @@
 """`GroupRemoval`: removes messages of one group, when an operator purges a queue or discards one message.
 
-The groups of a name share its stream, and each also has an *own stream* with its retries. The scripts call them stream
-*number* 1 and 2. Entries are read and matched here, and a script then removes them if they still wait. How depends on
-where a message is:
+The scripts call the shared stream number 1, and the own stream number 2. Entries are read and matched here, and a
+script then removes them if they still wait. How depends on where a message is:
 
-- *Delayed*, in a stream's sorted set: it is removed from the set. The set of the shared stream serves all groups, so
+- Delayed, in a stream's sorted set: it is removed from the set. The set of the shared stream serves all groups, so
   the message is first copied to the set of each other group's own stream.
-- *Unread*: it must stay in the stream for other groups, so this group reads it without handling it. To reach one
+- Unread: it must stay in the stream for other groups, so this group reads it without handling it. To reach one
   particular entry, the entries before it are made pending for the pseudo-consumer ``released``. Claims take those
   first, which keeps their order.
-- *Pending*: it is acknowledged, unless a worker has it.
+- Pending: it is acknowledged, unless a worker has it.
 
 The retry of an ordered source waits in its process, and is pending. So are the entries behind it. They are removed if
 their delay is long enough for the process to learn of that; see `discard_watch`.

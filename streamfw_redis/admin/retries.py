@@ -2,10 +2,10 @@
 
 A retry waits in one of two ways:
 
-- Usually it is a *copy* of the entry in the sorted set of delayed entries (``LATER``) of the group's own stream
+- Usually it is a copy of the entry in the sorted set of delayed entries (``LATER``) of the group's own stream
   (``OWN``). A member of that set is 16 digits of a sequence number, and then the fields in MessagePack.
-- In an ordered source the entry stays *pending*, to keep its position. Its due time is in the sorted set ``DUE``, which
-  also has the due times of message keys, behind a "k".
+- In an ordered source the entry stays pending, to keep its place. Its due time is in the sorted set ``DUE``, which also
+  has the due times of message keys, behind a "k".
 
 `consume.scripts` explains the Lua helpers.
 """

@@ -1,8 +1,8 @@
 """Redis Pub/Sub: the public `Channel`, and `ChannelSource`, which receives its messages.
 
-A publisher knows only a name, and by default writes to the stream of that name. So the first subscriber *marks* the
-name as a channel, by adding it to a set on the server. The script that publishes checks that mark. Messages from before
-the mark are in the stream, and a subscriber takes them out.
+A publisher knows only a name, and by default writes to the stream of that name. So the first subscriber marks the name
+as a channel, by adding it to a set on the server. The script that publishes checks that mark. Messages from before the
+mark are in the stream, and a subscriber takes them out.
 
 All databases and hash tags of a server share its channels. So ours have `RedisClient.channel_suffix` behind their name.
 Other clients know only the plain name, so a `Channel` listens to that too, and there ignores streamfw's own messages,

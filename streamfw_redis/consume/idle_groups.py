@@ -1,6 +1,6 @@
 """`IdleGroups`: polls for all idle sources of a connection together, so that many subscribers cost little.
 
-A poll of one source runs two scripts, a sweep and a claim. If neither has found anything, the source *rests*: it leaves
+A poll of one source runs two scripts, a sweep and a claim. If neither has found anything, the source rests, and leaves
 its polls to `scripts.CHECK_IDLE`. That script runs once per `poll`, for many groups at a time. It records that each
 consumer is present, and names the groups in which a sweep or a claim may have work. Those sources then poll at once.
 New entries do not wait for this check, because the `StreamWatcher` still wakes a source that rests.

@@ -1,12 +1,9 @@
 """`PendingEntries`: the Redis commands with which one source joins its group, and renews and settles its entries.
 
-The rules for leases are shared with the SQL brokers, in `streamfw.brokerkit.leases`. They speak of a *table* with
-*rows*, and this class is that table for a stream. A row is a stream entry that is *pending*: claimed by a consumer of
-the group, and not yet acknowledged. Its idle time is the age of its lease.
+The rules for leases are shared with the SQL brokers, in `streamfw.brokerkit.leases`. This class is their table for a
+stream. A row's idle time is the age of its lease.
 
-Most methods run one of the Lua `scripts`, which explains them and lists their arguments. A group reads two streams: the
-*shared* stream of its name, and its *own* stream. A retry is a *copy* of the entry in the own stream, whose ids have a
-"+" in front. A *sweep* takes entries away from dead consumers, and trims finished ones.
+Most methods run one of the Lua `scripts`, which explains them and lists their arguments.
 """
 
 from __future__ import annotations

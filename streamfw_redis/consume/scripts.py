@@ -7,14 +7,14 @@ has expired, stays pending for the pseudo-consumer ``released``. Claims take tho
 delivery count of an entry is its attempt. The idle time of a released entry is its age, the time since it became due;
 see `streamfw.brokerkit.ages`.
 
-**Retries.** A retry is a copy in the group's *own stream*, and the original is acknowledged. So it holds up no
-trimming, and no other group sees it. Ids of that stream have a "+" (byte 43) before them.
+**Retries.** A retry is a copy in the group's own stream, and the original is acknowledged. So it holds up no trimming,
+and no other group sees it. Ids of that stream have a "+" (byte 43) before them.
 
 **Ordering.** An ordered source claims only while no other consumer has entries. Its claims name an *epoch*, a counter
 that each `JOIN` raises, and a claim with an older epoch gets nothing. So a claim that was delayed on a broken
-connection cannot take entries that later ones would overtake. Its retries stay pending, because they keep their
-position. A claim returns the remainder of their delays. An entry that was waiting when its lease expired has not run,
-so it loses no attempt and is not blamed for a crash.
+connection cannot take entries that later ones would overtake. Its retries stay pending, because they keep their place.
+A claim returns the remainder of their delays. An entry that was waiting when its lease expired has not run, so it loses
+no attempt and is not blamed for a crash.
 
 **Conventions.** The scripts take the keys of `layout.script_keys`, and then as arguments the group and the consumer
 (``me``). So the arguments that a script's comment lists start at ``ARGV[3]``. Times are in milliseconds. The scripts

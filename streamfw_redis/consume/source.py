@@ -1,8 +1,7 @@
 """`StreamSource`: fetches the messages of one subscription to a Redis stream, through its consumer group.
 
-The base classes `TableSource` and `Claims` have the logic of leases that all lease-based brokers share, and call an
-entry a *row*. This module adds how Redis claims entries, and how an idle source waits. `scripts` explains what happens
-on the server.
+The base classes `TableSource` and `Claims` have the logic of leases that all lease-based brokers share. This module
+adds how Redis claims entries, and how an idle source waits. `scripts` explains what happens on the server.
 
 **Claiming.** The script `CLAIM` takes released entries, due retries and new entries. But an entry that passes through
 Lua costs the server three times as much. So a backlog of small entries is read with plain ``XREADGROUP``, and the
@@ -13,7 +12,7 @@ subscriber's ``max_bytes`` is only an estimate.
 **Waiting.** An idle source waits for the `StreamWatcher`, whose blocking ``XREAD`` claims nothing. So no lease runs
 while it waits. A new entry wakes all idle processes, which *race* to claim it. A source that keeps losing waits for the
 `StandbySources` instead, which check less often. A poll finds everything else: entries that other processes have
-delayed or left behind. After a poll that finds nothing, the source *rests*, and `IdleGroups` polls for it.
+delayed or left behind. `IdleGroups` polls for a source that rests.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`StreamWatcher`: one blocking ``XREAD`` that wakes all idle sources of a connection, so that they need no connection
 each.
 
-A source that finds no more entries registers its *positions*: the last id that it has seen in each of its streams. The
+A source that finds no more entries registers its positions: the last id that it has seen in each of its streams. The
 read returns the first entry behind one of them, and the watcher wakes that source. The read claims nothing.
 
 The watcher goes on watching behind that entry, so a source that is idle again after one message needs no new read. If a
