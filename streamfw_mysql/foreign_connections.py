@@ -61,7 +61,7 @@ DRIVERS: Final = Drivers(
     accepts=_is_connection,
     name_format="{using.__name__}",
     libraries="asyncmy, aiomysql, PyMySQL, mysqlclient or Django",
-    target="the broker's MySQL database",
+    database="the broker's MySQL database",
 )
 
 

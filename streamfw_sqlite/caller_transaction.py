@@ -76,7 +76,7 @@ _DRIVERS: Final = Drivers(
     accepts=_is_connection,
     name_format="{driver.__name__}",
     libraries="sqlite3, aiosqlite or Django",
-    target="the broker's SQLite file",
+    database="the broker's SQLite file",
 )
 
 

@@ -57,12 +57,12 @@ def _has_inherited_headers(name: str, origin: str, headers: Headers) -> bool:
     That is known if it has arrived under another name than the dead letter was sent to, and is no retry or mirrored
     copy.
     """
-    target = headers.get(LETTER_TO, name)
-    if name == target or name.endswith(f"{origin}.dead") or RETRY_ATTEMPT in headers:
+    destination = headers.get(LETTER_TO, name)
+    if name == destination or name.endswith(f"{origin}.dead") or RETRY_ATTEMPT in headers:
         return False
     # A mirror, such as Kafka's MirrorMaker, adds a prefix to its topics. A prefix that merely repeats the start of
     # `origin` does not count.
-    is_mirrored = name.endswith(f".{target}") and not f"{origin}.".startswith(name.removesuffix(target))
+    is_mirrored = name.endswith(f".{destination}") and not f"{origin}.".startswith(name.removesuffix(destination))
     return not is_mirrored
 
 

@@ -43,10 +43,10 @@ class JobTable:
         # The tag of each claimed key that is not committed yet, so that concurrent transactions agree on it.
         self.claimed: dict[str, str] = {}
         self.epoch = time.time() - time.monotonic()  # turns a monotonic time into seconds since 1970
-        self._lists: dict[_ListKey, list[Position]] | None = None  # sorted positions; built on first use
+        self._lists: dict[_ListKey, list[Position]] | None = None  # sorted cursors; built on first use
 
-    def positions(self, name: str | None, state: JobState | None) -> Sequence[Position]:
-        """Return the sorted positions of the records with this name and state. None stands for any.
+    def cursors(self, name: str | None, state: JobState | None) -> Sequence[Position]:
+        """Return the sorted cursors of the records with this name and state. None stands for any.
 
         The index is built by the first call, so it costs nothing in a program that never lists jobs.
         """
@@ -233,9 +233,9 @@ class MemoryRecords(Records):
         return {key: self._rows[key].state for key in self._table.keys_by_tag.get(tag, ())}
 
     async def newest(self, name: str | None, state: JobState | None, before: Position, limit: int) -> Sequence[Record]:
-        positions = self._table.positions(name, state)
-        end = bisect_left(positions, before)
-        return await self.read([key for _, key in reversed(positions[max(0, end - limit) : end])])
+        cursors = self._table.cursors(name, state)
+        end = bisect_left(cursors, before)
+        return await self.read([key for _, key in reversed(cursors[max(0, end - limit) : end])])
 
     def _tasks(self) -> list[tuple[bytes, Record]]:
         """Return the records of Django tasks, each with its `index_key`.
@@ -246,8 +246,8 @@ class MemoryRecords(Records):
         return [(key, record) for record in tasks if (key := index_key(record.input or b"")) is not None]
 
     async def task_positions(self, task: bytes, state: JobState, before: Position, limit: int) -> Sequence[Position]:
-        positions = [record.position for key, record in self._tasks() if (key, record.state) == (task, state)]
-        return sorted((position for position in positions if position < before), reverse=True)[:limit]
+        cursors = [record.position for key, record in self._tasks() if (key, record.state) == (task, state)]
+        return sorted((cursor for cursor in cursors if cursor < before), reverse=True)[:limit]
 
     async def next_task(self, after: bytes) -> str | None:
         later = [(key, record.key) for key, record in self._tasks() if key > after]

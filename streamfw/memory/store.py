@@ -184,7 +184,7 @@ class MemoryQueue:
             self.wake()
 
     def requeue(self, stored: StoredMessage, due: float | None = None) -> None:
-        """Put a delivered message back to its former position, at once or at `due`."""
+        """Put a delivered message back to its former place, at once or at `due`."""
         if due is not None:
             self.put(stored, due)
             return

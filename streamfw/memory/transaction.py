@@ -65,7 +65,7 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
 
     publishes = True
     _cheap_savepoints = True
-    # The methods that use the connection while a handler runs. They take turns with joined ORM sessions.
+    # The methods that use the connection while a handler runs. They never overlap with joined ORM sessions.
     _statements = ("publish", "execute", "_change")
     watch: StatementWatch  # pyright: ignore[reportIncompatibleVariableOverride]
     savepoint: Callable[[str], Awaitable[Undo]] | None = None
@@ -154,10 +154,10 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
             raise outlived_handler_error()
         await self.join()
         assert self._store is not None
-        target = change.name, change.message_id, change.unique_key
+        wanted = change.name, change.message_id, change.unique_key
         # The message waits in the store, and this transaction has not cancelled it already.
-        is_stored = self._store.any_waiting(change.name, self._store.find_seqs(*target)) and not self._has_cancelled(
-            *target
+        is_stored = self._store.any_waiting(change.name, self._store.find_seqs(*wanted)) and not self._has_cancelled(
+            *wanted
         )
         if not is_stored and not any(change.applies_to(*_identity(message)) for message in self._pending_messages()):
             return False

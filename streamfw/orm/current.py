@@ -29,22 +29,22 @@ class HandlerTransaction(NamedTuple):
     connection: object
 
     def for_app(
-        self, brokers: Mapping[str, Broker], connection_of: Callable[[str], object], target: object = None
+        self, brokers: Mapping[str, Broker], connection_of: Callable[[str], object], destination: object = None
     ) -> object:
-        """Return the value of ``using=`` with which an app publishes to its broker `target` in this transaction.
+        """Return the value of ``using=`` with which an app publishes to its broker `destination` in this transaction.
 
         `brokers` are the app's brokers, and `connection_of` returns the connection of one of them. There are three
         cases:
 
         - The handler belongs to this app. Its publishes join the transaction by themselves, so return None.
-        - The handler belongs to this app, but `target` is a second name for the handler's database. Return the
+        - The handler belongs to this app, but `destination` is a second name for the handler's database. Return the
           connection.
         - The handler belongs to another app. Return the connection.
         """
         for name, broker in brokers.items():
             with suppress(StreamError):  # not connected
                 if self.unit.belongs_to(connection_of(name)):
-                    other = brokers.get(target) if isinstance(target, str) and target != name else None
+                    other = brokers.get(destination) if isinstance(destination, str) and destination != name else None
                     if other is None or not other.offers(SqlStore):
                         return None
                     return self.connection if same_broker(other.address(), broker.address()) else None

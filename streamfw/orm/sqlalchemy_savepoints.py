@@ -34,7 +34,7 @@ def follow_savepoints(
 
     Return `take_savepoint`, bound to that session or connection, or None if it has no database.
     """
-    target = getattr(session_or_connection, "sync_session", None) or getattr(
+    sync_object = getattr(session_or_connection, "sync_session", None) or getattr(
         session_or_connection, "sync_connection", session_or_connection
     )
 
@@ -48,24 +48,28 @@ def follow_savepoints(
         if transaction is not None and transaction.nested:
             watch.note(script.format(id(transaction)))
 
-    if isinstance(target, Connection):
-        listen(target, "savepoint", partial(begin_on_sqlite))
-        listen(target, "after_cursor_execute", lambda _, cursor, sql, *args: watch.note(sql))
-        return partial(take_savepoint, _run_in_loop if target is session_or_connection else util.greenlet_spawn, target)
-    if not isinstance(target, Session) or getattr(target, "bind", None) is None:
+    if isinstance(sync_object, Connection):
+        listen(sync_object, "savepoint", partial(begin_on_sqlite))
+        listen(sync_object, "after_cursor_execute", lambda _, cursor, sql, *args: watch.note(sql))
+        return partial(
+            take_savepoint, _run_in_loop if sync_object is session_or_connection else util.greenlet_spawn, sync_object
+        )
+    if not isinstance(sync_object, Session) or getattr(sync_object, "bind", None) is None:
         return None
     # A session sends SAVEPOINT only with its next statement, so follow its events instead of its SQL. A nested
     # transaction that ends without having been released was rolled back.
-    listen(target, "after_transaction_create", lambda _, transaction: report("savepoint {0}", transaction))
-    listen(target, "after_commit", lambda _: report("release {0}", target.get_nested_transaction()))
-    listen(target, "after_transaction_end", lambda _, transaction: report("rollback to {0}; release {0}", transaction))
+    listen(sync_object, "after_transaction_create", lambda _, transaction: report("savepoint {0}", transaction))
+    listen(sync_object, "after_commit", lambda _: report("release {0}", sync_object.get_nested_transaction()))
     listen(
-        target,
+        sync_object, "after_transaction_end", lambda _, transaction: report("rollback to {0}; release {0}", transaction)
+    )
+    listen(
+        sync_object,
         "after_begin",
         lambda _, transaction, connection: listen(connection, "savepoint", partial(begin_on_sqlite)),
     )
     return partial(
-        take_savepoint, in_handler_thread if target is session_or_connection else util.greenlet_spawn, target
+        take_savepoint, in_handler_thread if sync_object is session_or_connection else util.greenlet_spawn, sync_object
     )
 
 
@@ -92,10 +96,12 @@ def lock_on_sqlite(connection: Connection) -> None:
         _execute_on_driver(connection, "begin immediate")
 
 
-async def take_savepoint(run: RunBlocking, target: Session | Connection, name: str) -> Undo:
+async def take_savepoint(run: RunBlocking, sync_object: Session | Connection, name: str) -> Undo:
     """Take a savepoint, and return a function that rolls back to it. `run` makes the blocking calls."""
     take = (
-        partial(_session_savepoint, target) if isinstance(target, Session) else partial(_connection_savepoint, target)
+        partial(_session_savepoint, sync_object)
+        if isinstance(sync_object, Session)
+        else partial(_connection_savepoint, sync_object)
     )
     # `take` returns the blocking function that rolls back. That must go through `run` too.
     return partial(run, await run(partial(take, name)))

@@ -69,22 +69,22 @@ class Drivers(NamedTuple):
     - `name_format`: a format for the name of that object. Its fields `using` and `driver` are the type of what the
       caller has passed, and the type of the connection inside.
     - `libraries`: the libraries that are accepted besides SQLAlchemy.
-    - `target`: the database that the connection must lead to, if the error should say so.
+    - `database`: the database that the connection must lead to, if the error should say so.
     """
 
     dialects: tuple[str, ...] | None
     accepts: Callable[[object], bool]
     name_format: str
     libraries: str
-    target: str = ""
+    database: str = ""
 
     def refusal(self, using: object, driver: object) -> Unsupported:
         """Return the error for a connection that is not accepted."""
         type_name = self.name_format.format(using=type(using), driver=type(driver))
-        target = f"to {self.target} " if self.target else ""
+        database = f"to {self.database} " if self.database else ""
         return Unsupported(
             f"using={type_name}: a connection of {self.libraries}, or a session or connection of SQLAlchemy, "
-            f"{target}is needed"
+            f"{database}is needed"
         )
 
 
@@ -117,7 +117,7 @@ class CallerConnection(NamedTuple):
         """Call `work` with SQLAlchemy's connection.
 
         A connection that has joined a handler's transaction shares one driver connection with other sessions. It has a
-        method `for_store`, through which the work takes turns with those sessions, and counts as this connection's own.
+        method `for_store`, through which the work waits for those sessions, and counts as this connection's own.
         """
         connection = await self.connection()
         for_store = getattr(getattr(connection, "sync_connection", connection), "for_store", None)

@@ -74,7 +74,7 @@ def _safe_after_reload(request: Request, has_lost_rows: bool) -> Request:
     `has_lost_rows`: rows of this replica are among the lost ones, so its claims may be too.
     """
     if _describes_log(request):
-        return Refill(0, 0, {})  # It does nothing, and keeps the positions of the results.
+        return Refill(0, 0, {})  # It does nothing, and keeps the indexes of the results.
     if has_lost_rows and isinstance(request, Finish):
         return Finish(request.claim, request.addresses, late=False)
     return request

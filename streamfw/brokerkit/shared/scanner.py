@@ -143,9 +143,9 @@ class Scanner:
     def _has_enough_indexed(self) -> bool:
         """Whether no scan is needed now.
 
-        That is so if the state is full. It is also so if many keys take turns and the index has reached the log's
-        `window`, the number of records that the log can cache. Reads then scatter over all that is indexed, so a larger
-        index would miss the cache.
+        That is so if the state is full. It is also so if many keys are served in rounds and the index has reached the
+        log's `window`, the number of records that the log can cache. Reads then scatter over all that is indexed, so a
+        larger index would miss the cache.
         """
         backlog = self._replica.machine.backlog
         return backlog.is_full or (backlog.waiting >= self._log.window and len(backlog.ready_keys) >= _MANY_KEYS)

@@ -310,7 +310,7 @@ class SharedSource(Source):
 
         If that is refused, the message is delayed and blocks its key.
         """
-        target = self.subscription.dead_letter
+        dead_letter_name = self.subscription.dead_letter
         group = self.subscription.group
         errors: list[Exception] = []
         outcome = DeadLetter(reason)
@@ -318,11 +318,13 @@ class SharedSource(Source):
             outcome = await self.pump.ending(delivery, outcome)  # Stores the record of its job first, if it has one.
         except BrokerError as error:
             errors.append(error)
-        if target is not None and not errors:
+        if dead_letter_name is not None and not errors:
             origin = (self.name, group, delivery.attempt, delivery.origin_headers())
-            headers = dead_letter_headers(delivery.headers, reason, error_type, *origin, outcome.details, target)
+            headers = dead_letter_headers(
+                delivery.headers, reason, error_type, *origin, outcome.details, dead_letter_name
+            )
             dead_letter = Outgoing(
-                name=target,
+                name=dead_letter_name,
                 body=delivery.body,
                 message_id=delivery.message_id,
                 key=delivery.key,
@@ -339,8 +341,8 @@ class SharedSource(Source):
             return
         self._dead_letter_trouble.worked()
         self.reader.replica.post([self._leases.finish_request(delivery.claim, [delivery.id])])
-        self.pump.ended(Drop() if target is None else outcome, 1)
-        result = "discarded, because dead_letter=None" if target is None else f"moved to {target!r}"
+        self.pump.ended(Drop() if dead_letter_name is None else outcome, 1)
+        result = "discarded, because dead_letter=None" if dead_letter_name is None else f"moved to {dead_letter_name!r}"
         log.error("%r: message %s is %s: %s", self.subscription, format_ids([delivery.message_id]), result, reason)
 
     def _release(self, deliveries: Sequence[SharedDelivery]) -> None:

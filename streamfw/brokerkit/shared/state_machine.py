@@ -10,7 +10,7 @@ The life of a message:
 - A `Claim` moves it into a `Lease`. An ordered claim also locks its key.
 - A `Finish` removes it.
 - A `Return` puts it back into the backlog, or for a delayed retry into a lease of its own.
-- When a lease expires, its messages wait again at their old positions.
+- When a lease expires, its messages wait again at their old places.
 
 So an unfinished message either waits in the backlog or is in one lease. A message on its first delivery costs two array
 entries. Only a message that leaves its first lease unfinished gets a `DeliveryHistory` in `tried`.
@@ -453,20 +453,22 @@ class StateMachine:
         """
         if request.epoch and request.seeks != self.seeks:
             return False
-        targets = {address >> OFFSET_BITS: address for address in request.addresses}
+        destinations = {address >> OFFSET_BITS: address for address in request.addresses}
         if request.epoch not in ("", self.epoch):  # another log, which may have fewer partitions
-            targets = {partition: partition << OFFSET_BITS for partition in self.backlog.scanned} | targets
+            destinations = {partition: partition << OFFSET_BITS for partition in self.backlog.scanned} | destinations
         self.seeks = self.seeks + 1
         self.epoch = request.epoch or self.epoch
         for lease_id, lease in list(self.leases.items()):
             # Take the messages of these partitions out of the lease, and stop counting them for their keys.
             self.backlog.release_keys(
                 self._remove_from_lease(
-                    lease_id, [address for address in lease.addresses if address >> OFFSET_BITS in targets]
+                    lease_id, [address for address in lease.addresses if address >> OFFSET_BITS in destinations]
                 )[1]
             )
-        self.tried = {address: tried for address, tried in self.tried.items() if address >> OFFSET_BITS not in targets}
-        for partition, address in targets.items():
+        self.tried = {
+            address: tried for address, tried in self.tried.items() if address >> OFFSET_BITS not in destinations
+        }
+        for partition, address in destinations.items():
             self._drop_waiting(partition, (partition + 1) << OFFSET_BITS)  # up to the partition's end
             self.backlog.scanned[partition] = address
             self.backlog.log_starts.pop(partition, None)

@@ -72,9 +72,9 @@ def find_shared_limits(
                 f"each_process=True to count in each process, or shared=False to count them apart{SET_STORE_HINT}",
             )
         limit_store = None if store is None else store_at(store)
-        # The name must be the same in all processes, so it uses the limit's position in `limit=` and not its `id`.
-        position = list(_limits_by_id(subscribers[0])).index(id(limit))
-        shared_limit = SharedLimit(f"{app_name} {subscribers[0].where} {position}", limit_store, MemoryRates())
+        # The name must be the same in all processes, so it uses the limit's index in `limit=` and not its `id`.
+        index = list(_limits_by_id(subscribers[0])).index(id(limit))
+        shared_limit = SharedLimit(f"{app_name} {subscribers[0].where} {index}", limit_store, MemoryRates())
         shared.update({(id(declaration.handler), id(limit)): shared_limit for declaration in subscribers})
     return shared
 

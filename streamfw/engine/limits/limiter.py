@@ -548,11 +548,11 @@ class Limiter:
                 gate.lease.wanted = len(self._waiting_workers)
         # Add the gates of these messages' keys. For a message that is only likely to start, an unused reservation must
         # be cheap.
-        for position, message in enumerate(
+        for index, message in enumerate(
             islice(chain(self._waiting_workers.values(), self._upcoming()), certain_count + likely_count)
         ):
             if (key := self._key_state_of(message)) is not None and _delay_of(key.gates, now) <= 0:
-                gates += [gate for gate in key.gates if position < certain_count or _is_cheap_to_reserve(gate.limit)]
+                gates += [gate for gate in key.gates if index < certain_count or _is_cheap_to_reserve(gate.limit)]
         # Keep each gate once, and only if it needs the store and may ask it now.
         needed = {
             (id(gate.limit), gate.key): gate for gate in gates if gate.needs_reservation(now) and gate.delay(now) <= 0

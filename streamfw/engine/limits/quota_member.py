@@ -36,7 +36,7 @@ from .worker_quota import WorkerQuota
 
 Requester: TypeAlias = Literal["pool", "limiter", "source"]
 
-_RESERVATION_SECONDS: Final = 1.0  # how long a source keeps its position in the queue without a new request
+_RESERVATION_SECONDS: Final = 1.0  # how long a source keeps its place in the queue without a new request
 _BACKLOG_FETCH_SECONDS: Final = 0.5  # a fetch that takes longer has found no backlog, and has waited for new messages
 
 

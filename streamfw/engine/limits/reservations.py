@@ -141,7 +141,7 @@ class Reservations:
         self._permits: StoredPermits | None = None  # the permits in the broker, after `take_over`
         self._parts = 0  # the smallest count of the group's limits; see `PermitClaim`
         self._all_stored = False  # whether `open` has reached the store of every limit
-        self._member_id = os.urandom(8).hex()  # names this subscriber's entries in the store
+        self._user_id = os.urandom(8).hex()  # names this subscriber's entries in the store
         self._scope = ""  # the scope of its own limits: a digest of its name and group
         self._rates: Rates | None = None  # the store for that scope, after `open`
         self._valid_seconds = _MIN_VALID_SECONDS  # how long a reservation can be used; it grows if the store is slow
@@ -394,7 +394,7 @@ class Reservations:
             gate.reserved = 0
             gate.reserved_until = -math.inf
         grants = iter(
-            await rates.reserve(scope, self._member_id, [claim for gate_claims in claims for claim in gate_claims])
+            await rates.reserve(scope, self._user_id, [claim for gate_claims in claims for claim in gate_claims])
         )
         now = clock()
         for (gate, wants_more), gate_claims in zip(gates, claims, strict=True):
@@ -485,8 +485,8 @@ class Reservations:
         per = float(gate.limit.per or 0)
         # While the last reservation is still valid, reserve as many as have started, up to a tenth of the rate.
         ahead = min(used, limit.count // 10, gate.count - used) if now < gate.reserved_until else 0
-        # Report the starts in groups of `step`, to bound the claim's size. Each value of `ends` is the position just
-        # after a group in `start_times`.
+        # Report the starts in groups of `step`, to bound the claim's size. Each value of `ends` is the index just after
+        # a group in `start_times`.
         step = math.ceil(used / _MAX_START_GROUPS) or 1
         ends = range(used, 0, -step)  # each group of starts counts as long as its last one
         return RateClaim(

@@ -59,11 +59,11 @@ class _RollbackPoint(NamedTuple):
 class _NestingLevel:
     """A guest's transaction itself, or one ``begin_nested()`` inside it.
 
-    `first_write_position` is None until it writes.
+    `first_write_number` is None until it writes.
     """
 
     rollback_point: _RollbackPoint | None = None
-    first_write_position: int | None = None
+    first_write_number: int | None = None
 
 
 class GuestTransaction:
@@ -79,7 +79,7 @@ class GuestTransaction:
     @property
     def has_written(self) -> bool:
         """Whether it has writes that are neither committed nor undone."""
-        return bool(self.levels) and self.levels[0].first_write_position is not None
+        return bool(self.levels) and self.levels[0].first_write_number is not None
 
     def begin_nested(self) -> int:
         """Add a level, and return its depth."""
@@ -90,7 +90,7 @@ class GuestTransaction:
 class _StatementEntry(NamedTuple):
     """One statement of a guest."""
 
-    position: int
+    sequence_number: int
     transaction: GuestTransaction
     effect: Effect
 
@@ -105,7 +105,7 @@ class _StatementEntry(NamedTuple):
 class _Refusal(NamedTuple):
     """The reason why the attempt must fail."""
 
-    position: int
+    sequence_number: int
     text: str
     cause: BaseException | None
 
@@ -141,7 +141,7 @@ class SavepointLedger:
         outdated = [
             level
             for level in transaction.levels
-            if level.first_write_position is None and not self._has_current_savepoint(transaction, level)
+            if level.first_write_number is None and not self._has_current_savepoint(transaction, level)
         ]
         if not outdated:
             return
@@ -166,10 +166,10 @@ class SavepointLedger:
             )
 
     def record_statement(self, transaction: GuestTransaction, effect: Effect) -> int:
-        """Record a statement of `transaction`, and return its position."""
-        position = self.new_position()
+        """Record a statement of `transaction`, and return its sequence number."""
+        sequence_number = self.new_sequence_number()
         self._open_transactions.add(transaction)
-        self._entries.append(_StatementEntry(position, transaction, effect))
+        self._entries.append(_StatementEntry(sequence_number, transaction, effect))
         transaction.strongest_effect = max(transaction.strongest_effect, effect)
         if effect > Effect.READ:
             transaction.change_count += 1
@@ -177,20 +177,21 @@ class SavepointLedger:
         if effect >= Effect.UNKNOWN and transaction.place is None:
             transaction.place = user_code_location()
         for level in transaction.levels:
-            if effect >= Effect.UNKNOWN and level.first_write_position is None:
-                level.first_write_position = position
-        return position
+            if effect >= Effect.UNKNOWN and level.first_write_number is None:
+                level.first_write_number = sequence_number
+        return sequence_number
 
-    def record_no_rows_changed(self, transaction: GuestTransaction, position: int) -> None:
-        """Let `transaction` end without a commit, because its statement at `position` has found no rows to change.
+    def record_no_rows_changed(self, transaction: GuestTransaction, sequence_number: int) -> None:
+        """Let `transaction` end without a commit, because its statement at `sequence_number` has found no rows to
+        change.
 
         The entry stays a write, since a trigger may have made one.
         """
-        if self._entries[-1].position != position:
+        if self._entries[-1].sequence_number != sequence_number:
             return  # a listener has run another statement during it
         for level in transaction.levels:
-            if level.first_write_position == position:
-                level.first_write_position = None
+            if level.first_write_number == sequence_number:
+                level.first_write_number = None
 
     def end_levels(self, transaction: GuestTransaction, depth: int) -> None:
         """Leave the levels from `depth` on. Whatever `undo` has not removed stays."""
@@ -205,7 +206,7 @@ class SavepointLedger:
         """
         level = transaction.levels[depth]
         point = level.rollback_point
-        has_written = level.first_write_position is not None
+        has_written = level.first_write_number is not None
         if self._refusal is not None:
             return
         if point is None or self._would_undo_other_work(transaction, point, has_written):
@@ -225,20 +226,20 @@ class SavepointLedger:
             self.refuse(_UNDOES_OTHER_WORK)
         self.forget_statements(point.savepoint.uses)
 
-    def forget_statements(self, position: int) -> None:
-        """Forget the statements from `position` on, which are undone on purpose."""
-        while self._entries and self._entries[-1].position >= position:
+    def forget_statements(self, sequence_number: int) -> None:
+        """Forget the statements from `sequence_number` on, which are undone on purpose."""
+        while self._entries and self._entries[-1].sequence_number >= sequence_number:
             self._entries.pop()
         for transaction in self._open_transactions:
             for level in transaction.levels:
-                if level.first_write_position is not None and level.first_write_position >= position:
-                    level.first_write_position = None
+                if level.first_write_number is not None and level.first_write_number >= sequence_number:
+                    level.first_write_number = None
                     level.rollback_point = None
 
-    def forget_all_since(self, position: int) -> None:
-        """Forget the statements and the refusal from `position` on, because all of that is undone."""
-        self.forget_statements(position)
-        if self._refusal is not None and self._refusal.position >= position:
+    def forget_all_since(self, sequence_number: int) -> None:
+        """Forget the statements and the refusal from `sequence_number` on, because all of that is undone."""
+        self.forget_statements(sequence_number)
+        if self._refusal is not None and self._refusal.sequence_number >= sequence_number:
             self._refusal = None
 
     def refuse(
@@ -252,7 +253,7 @@ class SavepointLedger:
                     reason, ", ".join(f"{name}()" for name in sorted(transaction.writing_functions))
                 )
             text = reason if place is None else f"{place}: {reason}"
-            self._refusal = _Refusal(self.new_position(), text, cause)
+            self._refusal = _Refusal(self.new_sequence_number(), text, cause)
         return _attempt_error(self._refusal.text)
 
     def raise_refusal(self) -> None:
@@ -268,12 +269,12 @@ class SavepointLedger:
         self.raise_refusal()
         # Something other than the ledger has rolled back to a savepoint. Check that no write of a guest was undone.
         if len(self._watch.undone) > self._known_rollbacks:
-            writes = (entry.position for entry in self._entries if entry.effect >= Effect.UNKNOWN)
+            writes = (entry.sequence_number for entry in self._entries if entry.effect >= Effect.UNKNOWN)
             if not all(map(self._watch.stands, writes)):
                 raise _attempt_error(_WRITES_WERE_UNDONE)
 
-    def new_position(self) -> int:
-        """Return a position that nothing else has."""
+    def new_sequence_number(self) -> int:
+        """Return a sequence number that nothing else has."""
         self.known_uses += 1
         self._watch.uses += 1
         return self._watch.uses - 1
@@ -302,7 +303,7 @@ class SavepointLedger:
         """
         if self.is_unwatched or not self._is_usable(point):
             return True
-        later_entries = takewhile(lambda entry: entry.position >= point.savepoint.uses, reversed(self._entries))
+        later_entries = takewhile(lambda entry: entry.sequence_number >= point.savepoint.uses, reversed(self._entries))
         return any(
             entry.transaction is not transaction and (entry.is_needed() or not has_written) for entry in later_entries
         )

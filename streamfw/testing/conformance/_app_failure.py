@@ -110,7 +110,7 @@ class AppFailureConformance(AppKit):
     ) -> None:
         """A retry holds back the later messages of its key.
 
-        With ``retries_hold_key=False`` it holds back none of them, and the retried message loses its position.
+        With ``retries_hold_key=False`` it holds back none of them, and the retried message loses its place.
         """
         needs("key" in capabilities.ordered_by, "order by key")
         assert await self._order_around_a_retry(broker, f"{name}.holds", retries_hold_key=True) == [

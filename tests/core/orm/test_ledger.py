@@ -37,7 +37,7 @@ class Handler:
                 case ["step"]:
                     self.watch.steps.append((print, None))
                 case ["call"]:
-                    self.call = self.ledger.new_position()
+                    self.call = self.ledger.new_sequence_number()
                 case ["forgive"]:
                     self.ledger.forget_all_since(self.call)
                 case ["savepoint" | "rollback", *_]:
@@ -54,9 +54,11 @@ class Handler:
             self.ledger.end_levels(work, len(work.levels) - 1)
         else:
             self.ledger.ensure_savepoint(work)
-            position = self.ledger.record_statement(work, Effect.WRITE if action == "miss" else Effect[action.upper()])
+            sequence_number = self.ledger.record_statement(
+                work, Effect.WRITE if action == "miss" else Effect[action.upper()]
+            )
             if action == "miss":  # an update that finds no row
-                self.ledger.record_no_rows_changed(work, position)
+                self.ledger.record_no_rows_changed(work, sequence_number)
 
 
 @pytest.mark.parametrize(
