@@ -33,6 +33,7 @@ from streamfw.message import TOMBSTONE, Message, Outgoing, with_json_type
 from streamfw.outcome import Backoff, DeadLetter, Outcome, Retry
 from streamfw.vocabulary.declaration import COMMAND_HANDLERS, Batch
 
+from .admin.slot_commands import SlotCommands
 from .broker import PostgresBroker, migrate
 from .connection import PostgresConnection
 from .envelopes.catalog import read_table_facts
@@ -310,17 +311,17 @@ class _ChangeSender(Component):
 
 async def change_shards(app: App) -> Sequence[str]:
     """Give the slots of a `capture` its number of shards. Return what was done. Raises `BrokerError`."""
-    return await _after_migrating(app, PostgresConnection.reshard)
+    return await _after_migrating(app, SlotCommands.reshard)
 
 
 async def create_missing(app: App) -> list[str]:
     """Create what the source of a `capture` lacks: streamfw's tables, the replication slot and the publication. Return
     what was done. Raises `BrokerError`."""
-    return await _after_migrating(app, PostgresConnection.prepare_log)
+    return await _after_migrating(app, SlotCommands.prepare_log)
 
 
 async def _after_migrating(
-    app: App, change_slots: Callable[[PostgresConnection, Sequence[Subscription]], Awaitable[Sequence[str]]]
+    app: App, change_slots: Callable[[SlotCommands, Sequence[Subscription]], Awaitable[Sequence[str]]]
 ) -> list[str]:
     """Update our tables in the source, and then change its slots. Return the steps of both."""
     built = app.build()
@@ -329,7 +330,8 @@ async def _after_migrating(
     steps = await migrate(source)
     async with source.connect() as connection:
         assert isinstance(connection, PostgresConnection)
-        return [*steps, *await change_slots(connection, [subscriber.subscription for subscriber in built.subscribers])]
+        subscriptions = [subscriber.subscription for subscriber in built.subscribers]
+        return [*steps, *await change_slots(connection.slot_commands, subscriptions)]
 
 
 def _reclassify_rejection(message: Outgoing, error: PublishError | None, relation: Relation) -> PublishError | None:

@@ -71,7 +71,7 @@ class SlotWatch(Component):
 
     async def _read_slots(self) -> None:
         """Read the slots and their gaps. If the standby fails, keep what it last reported, and raise its error."""
-        listing = await self._connection.slot_listing()
+        listing = await self._connection.slot_commands.slot_listing()
         previous = self._slots
         self._slots = listing.slots
         self._gaps = listing.gaps

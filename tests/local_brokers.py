@@ -4,6 +4,7 @@ from uuid import uuid4
 
 import pytest
 
+from streamfw.administration import Administration
 from streamfw.broker import Subscription
 
 on_databases = pytest.mark.parametrize("local_url", ["sqlite", "postgres"], indirect=True)
@@ -29,4 +30,4 @@ async def add_groups(app, name, *groups):
 
 async def waiting(app, name, group="", broker="default"):
     """Return the messages that wait for a group."""
-    return await app.connection(broker).peek(Subscription(name, group), 10_000)
+    return await Administration.of(app.connection(broker)).peek(Subscription(name, group), 10_000)

@@ -66,9 +66,9 @@ async def remove_cancelled(store: Connection, ids: Sequence[str], built: Built |
             if (queue := await find_job_queue(store, name, owner, built)) is not None:
                 left_ids = await _remove_from_queue(store, queue, records, built, deadline)
                 left += [LeftMessage(queue, message_id) for message_id in left_ids[: _MAX_LEFT - len(left)]]
-        if isinstance(store, ProcessStore):
+        if (processes := ProcessStore.if_offered(store)) is not None:
             for (_, subscription), message_id in left:
-                await RequestRow("delete", subscription.name, subscription.group, message_id).leave(store)
+                await RequestRow("delete", subscription.name, subscription.group, message_id).leave(processes)
     except Unsupported as error:
         logger.debug("the message of a cancelled job stays until a worker drops it: %s", error)
     except BrokerError as error:

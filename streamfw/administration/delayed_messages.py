@@ -19,8 +19,9 @@ from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from msgspec.structs import replace
 
-from streamfw.broker import Subscription
+from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Administration, Discarding, Portion, Removal
+from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import Unsupported
 from streamfw.message import Message
 from streamfw.outbox.outbox import restore_message
@@ -40,19 +41,23 @@ class _StoredRows(NamedTuple):
 
 @runtime_checkable
 class _HasWindows(Protocol):
-    """A store that can list and end the windows of unique keys, by the ids of the messages that have opened them."""
+    """`UniqueMessages` that can list and end the windows of unique keys, by the ids of their first messages."""
 
     async def open_windows(self, name: str) -> Collection[str]: ...
 
     async def end_windows(self, name: str, message_ids: Sequence[str]) -> None: ...
 
 
+def _windows_of(connection: Connection) -> _HasWindows | None:
+    messages: object = UniqueMessages.if_offered(connection)
+    return messages if isinstance(messages, _HasWindows) else None
+
+
 async def remove_from_broker(context: RemovalContext, removal: Removal) -> AsyncIterator[Portion]:
     """Remove messages from their broker, and end the windows that they have left in the store."""
     windows = []  # (store, queue name, prefix, the ids of the rows with open windows)
     for store_name, queue, prefix in await _queues_in_store(context, include_empty=True):
-        store = await context.connection_to(store_name)
-        if not isinstance(store, _HasWindows):
+        if (store := _windows_of(await context.connection_to(store_name))) is None:
             continue
         if row_ids := {row_id for row_id in await store.open_windows(queue.name) if row_id.startswith(prefix)}:
             windows.append((store, queue.name, prefix, row_ids))
@@ -76,11 +81,10 @@ async def remove_from_broker(context: RemovalContext, removal: Removal) -> Async
 
 async def end_windows(context: RemovalContext, message_id: str) -> None:
     """End the windows of a message that a process has removed, in its broker and in the store."""
-    if isinstance(context.connection, _HasWindows):
-        await context.connection.end_windows(context.subscription.name, [message_id])
+    if (windows := _windows_of(context.connection)) is not None:
+        await windows.end_windows(context.subscription.name, [message_id])
     for store_name, queue, prefix in await _queues_in_store(context, include_empty=True):
-        store = await context.connection_to(store_name)
-        if isinstance(store, _HasWindows):
+        if (store := _windows_of(await context.connection_to(store_name))) is not None:
             await store.end_windows(queue.name, [prefix + message_id])
 
 

@@ -24,7 +24,7 @@ import msgspec
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.brokerkit.own_tables.names import STANDARD_TABLE_SUFFIX
 from streamfw.brokerkit.pauses import pause_of
-from streamfw.contracts.administration import Administration, QueueStatus
+from streamfw.contracts.administration import Administration, Details, QueueStatus
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.store.pauses import GroupPause, PauseStore
 from streamfw.contracts.store.sql import SqlStore
@@ -192,8 +192,9 @@ async def read_depths(
     queues = _with_paused_flags(queues, pauses, place)
     # Find the queues that the app has left behind, in other groups and at former names.
     foreign_queues = await _other_groups_depths(connection, place, queues)
-    if isinstance(connection, _ReadsItsLog):
-        queues = [*queues, *_with_paused_flags(await connection.log_groups(place.subscriptions), pauses, place)]
+    details: object = Details.if_offered(connection)
+    if isinstance(details, _ReadsItsLog):
+        queues = [*queues, *_with_paused_flags(await details.log_groups(place.subscriptions), pauses, place)]
 
     former = [] if place.repeated else queues_at_former_names(place.broker, queues, place.groups, place.declared)
     left_behind = {(queue.name, queue.group): queue for queue in foreign_queues if queue.left_behind_by}
@@ -284,9 +285,9 @@ async def _read_pauses(connection: Connection, place: Place) -> Sequence[GroupPa
     An unreachable store raises nothing here, so the queues of other brokers are still shown. The reading of the store
     itself reports the outage.
     """
-    if isinstance(connection, PauseStore):
+    if (pause_store := PauseStore.if_offered(connection)) is not None:
         with suppress(BrokerRefused):  # it may not be migrated yet
-            place.pauses = await connection.pauses()
+            place.pauses = await pause_store.pauses()
         place.hides_pauses = False
         return place.pauses or ()
     if (store := place.store) is None:
@@ -333,8 +334,9 @@ async def read_left_behind(connection: Connection, place: Place) -> list[Depth]:
     """Return the queues of other groups at the app's names. `Depth.left_behind_by` marks those that the app has left
     behind. Raises what `read_depths` raises."""
     # Check the cheap list first, because the full status of such a broker reads every message.
-    if isinstance(connection, _ListsGroups):
-        groups = [QueueStatus(name=name, group=group) for name, group in await connection.registered_groups()]
+    administration: object = Administration.if_offered(connection)
+    if isinstance(administration, _ListsGroups):
+        groups = [QueueStatus(name=name, group=group) for name, group in await administration.registered_groups()]
         names = names_at_risk(place.broker, place.subscriptions)
         if not queues_of_other_groups(groups, names, [*place.subscriptions, *place.left_out]):
             return []
@@ -343,14 +345,14 @@ async def read_left_behind(connection: Connection, place: Place) -> list[Depth]:
 
 @runtime_checkable
 class _ListsGroups(Protocol):
-    """A broker whose status reads every message. It can list each name and group without that cost."""
+    """An `Administration` whose status reads every message. It can list each name and group without that cost."""
 
     async def registered_groups(self) -> Sequence[tuple[str, str]]: ...
 
 
 @runtime_checkable
 class _ReadsItsLog(Protocol):
-    """A database whose change log has subscribers. These groups have no queues that a command could change."""
+    """The `Details` of a database whose change log has subscribers. These groups have no queues to change."""
 
     async def log_groups(self, subscriptions: Sequence[Subscription]) -> Sequence[QueueStatus]: ...
 

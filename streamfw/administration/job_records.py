@@ -211,8 +211,8 @@ async def _find_without_subscriber(context: RemovalContext, removal: Removal, jo
     """
     subscription = context.subscription
     store_name = jobs.store if jobs else context.built.store if context.built else None
-    store = context.connection if store_name is None else await context.connection_to(store_name)
-    if not isinstance(store, JobStore):
+    store = JobStore.if_offered(context.connection if store_name is None else await context.connection_to(store_name))
+    if store is None:
         return None
     try:
         await store.jobs().read([report_key("")])  # any key will do to test the table

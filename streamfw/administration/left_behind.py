@@ -96,9 +96,9 @@ def _seems_untaken(queue: QueueStatus) -> bool:
 
 async def _has_blocked_key(queue: QueueStatus, connection: Connection) -> bool:
     """Return whether a retry blocks its key. Then messages can wait although the queue has a reader."""
-    if not isinstance(connection, Retrying):
+    if (retrying := Retrying.if_offered(connection)) is None:
         return False
-    return any(retry.holds_key for retry in await connection.retries(Subscription(queue.name, queue.group)))
+    return any(retry.holds_key for retry in await retrying.retries(Subscription(queue.name, queue.group)))
 
 
 async def is_left_behind(queue: QueueStatus, broker: Broker, connection: Connection) -> bool:

@@ -55,17 +55,18 @@ async def pause_groups(database: Connection, groups: Mapping[GroupPause, Subscri
 
     Raises `BrokerError`, and `CommandError` if a broker that stores no pauses does not know a group.
     """
+    store = PauseStore.if_offered(database)
     for pause, subscription in groups.items():
         # This broker has no pause rows, so the pause on the server is the only way.
-        if not isinstance(database, PauseStore):
+        if store is None:
             if not await Pausing.of(database).pause(pause.name, pause.group):
                 raise CommandError(f"group {pause.group!r} of {pause.name!r} cannot be paused alone, or does not exist")
             continue
         # Otherwise use both ways. `pause.broker` is empty if the group is on this database itself.
-        is_own_queue = not pause.broker and database.pauses_queue(subscription)
+        is_own_queue = not pause.broker and store.pauses_queue(subscription)
         is_paused_on_server = is_own_queue and await Pausing.of(database).pause(pause.name, pause.group)
         try:
-            await database.add_pause(pause)
+            await store.add_pause(pause)
         except BrokerRefused:  # commands also work without the table of pauses, or the right to write it
             if not is_paused_on_server:
                 raise
@@ -92,8 +93,9 @@ async def resume_groups(database: Connection, groups: Mapping[GroupPause, Subscr
 
 async def stored_pauses(database: Connection) -> Sequence[GroupPause]:
     """Return the pauses that a database stores, or none if it lacks their table. Raises `BrokerError`."""
+    store = PauseStore.if_offered(database)
     try:
-        return await database.pauses() if isinstance(database, PauseStore) else ()
+        return () if store is None else await store.pauses()
     except BrokerRefused as error:
         if error.of_rights:  # a missing privilege, not a missing table
             raise
@@ -112,7 +114,7 @@ async def remove_pauses(database: Connection, groups: Mapping[GroupPause, Subscr
     return {stored.group for stored in matching}
 
 
-async def _resume_on_server(database: Pausing, subscriptions: Sequence[Subscription]) -> set[str]:
+async def _resume_on_server(database: Connection, subscriptions: Sequence[Subscription]) -> set[str]:
     """Resume the groups of one name that `Pausing` has paused, and return them."""
     name = subscriptions[0].name
     requested = {subscription.group for subscription in subscriptions}
@@ -121,7 +123,7 @@ async def _resume_on_server(database: Pausing, subscriptions: Sequence[Subscript
     ]
     paused = {queue.group for queue in queues if queue.paused}
     for group in sorted(paused & requested):
-        if await database.resume(name, group):
+        if await Pausing.of(database).resume(name, group):
             continue
         # The group cannot be resumed alone, because the whole name is paused. Resuming the whole name is allowed only
         # if that affects no group that the caller has not asked for.
@@ -130,7 +132,7 @@ async def _resume_on_server(database: Pausing, subscriptions: Sequence[Subscript
                 f"{name!r} was paused as a whole, so group {group!r} cannot be resumed without {', '.join(others)}: "
                 "resume all its groups, without --app and --group"
             )
-        await database.resume(name)
+        await Pausing.of(database).resume(name)
     return paused & requested
 
 

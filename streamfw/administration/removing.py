@@ -130,7 +130,7 @@ def _removal_refusal(connection: Connection, subscription: Subscription, removal
     """Return why this removal is impossible, or None. It does no I/O."""
     name = subscription.name
     group = subscription.group
-    if not isinstance(connection, Discarding):
+    if (discarding := Discarding.if_offered(connection)) is None:
         return (
             f"{type(connection).__name__} cannot {removal.step}, because it lacks the contract Discarding: use the "
             "server's own tools, or let the handler raise Drop"
@@ -141,7 +141,7 @@ def _removal_refusal(connection: Connection, subscription: Subscription, removal
         return f"no group reads {name!r}, so a dead letter could not be retried: delete the message instead"
     if removal.letter is not None and subscription.dead_letter is None:
         return f"group {group!r} of {name!r} keeps no dead letters: delete the message instead"
-    return connection.removal_refusal(subscription, removal)
+    return discarding.removal_refusal(subscription, removal)
 
 
 async def _remove(

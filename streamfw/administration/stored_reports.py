@@ -100,10 +100,10 @@ async def read_stored_reports(connection: Connection, app: str | None, broker: s
     Without `app`, return the reports of all apps. Each then lists only its subscribers on this database. Apps may have
     different names for the database, so the name is replaced by `broker`.
     """
-    if not isinstance(connection, ProcessStore):
+    if (store := ProcessStore.if_offered(connection)) is None:
         return []
     reports = []
-    for stored in await connection.processes():
+    for stored in await store.processes():
         if stored.age >= REPORT_LIFETIME_SECONDS:
             continue
         try:

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, Protocol, runtime_checkable
 import msgspec
 
 from streamfw.broker import Connection, Subscription
-from streamfw.contracts.administration import RetryingMessage
+from streamfw.contracts.administration import Administration, RetryingMessage
 from streamfw.message import Message
 from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.due_times import earliest_due
@@ -33,7 +33,7 @@ _MAX_CLAIMS_READ: Final = 1000  # for one group
 
 @runtime_checkable
 class ListsClaims(Protocol):
-    """A broker that knows which messages its consumers have taken."""
+    """An `Administration` that knows which messages its consumers have taken."""
 
     async def claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
         """Return the first messages in work, in the order of their delivery, without bodies. Raises `BrokerError`."""
@@ -62,10 +62,11 @@ async def read_blocked_by_key(connection: Connection, queue: Depth, subscription
         return BlockedByKey()
     is_ordered = subscription.ordered_by == "key"
     running_per_key = 1 if is_ordered else subscription.running_per_key
-    if running_per_key is None or not queue.in_work or not isinstance(connection, ListsClaims):
+    administration: object = Administration.if_offered(connection)
+    if running_per_key is None or not queue.in_work or not isinstance(administration, ListsClaims):
         return BlockedByKey()
     by_key: dict[str, list[Message]] = {}
-    for claimed in await connection.claimed(subscription, _MAX_CLAIMS_READ):
+    for claimed in await administration.claimed(subscription, _MAX_CLAIMS_READ):
         if claimed.key is not None:
             by_key.setdefault(claimed.key, []).append(claimed)
     behind: list[Message] = []

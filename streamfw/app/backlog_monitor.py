@@ -142,7 +142,7 @@ class BacklogMonitor:
             queues = await Administration.of(connection).queues(subscriptions)
             self._gauges_by_broker[broker] = {(queue.name, queue.group): _gauges_of_queue(queue) for queue in queues}
         # Then the retries, if the broker can list them.
-        if not isinstance(connection, Retrying):
+        if (retrying := Retrying.if_offered(connection)) is None:
             return
         for subscriber in live:
             pump = subscriber.pump
@@ -153,7 +153,7 @@ class BacklogMonitor:
             )
             stored: Sequence[RetryingMessage] = ()
             if _stores_retries(subscriber) or _may_list_retries(subscriber):
-                stored = await connection.retries(subscriber.subscription, _MAX_RETRIES_READ)
+                stored = await retrying.retries(subscriber.subscription, _MAX_RETRIES_READ)
             # An empty list may only mean that the broker cannot list this subscriber's retries. So it is trusted only
             # if the broker is known to list them, or if a further check confirms it.
             if stored or _stores_retries(subscriber) or await _has_lost_its_retries(subscriber, connection):

@@ -239,10 +239,10 @@ class _DeadLetterDrain:
     async def _count_backlog(self) -> _Backlog:
         """Query the broker for the handler's backlog. If it cannot tell, use the count of this process."""
         subscription = self._handler.subscription
-        if isinstance(self._connection, Administration):
+        if (administration := Administration.if_offered(self._connection)) is not None:
             with suppress(StreamError, TimeoutError):
                 async with asyncio.timeout(_COUNT_TIMEOUT_SECONDS):
-                    queues = await self._connection.queues([subscription])
+                    queues = await administration.queues([subscription])
                 for queue in queues:
                     if (queue.name, queue.group) == (
                         subscription.name,

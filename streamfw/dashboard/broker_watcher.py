@@ -228,8 +228,8 @@ class BrokerWatcher(Watcher):
 
         During a cooldown, or after a failed reading, only check that the broker replies.
         """
-        if isinstance(connection, Administration):
-            connection.allow_estimates()
+        if (administration := Administration.if_offered(connection)) is not None:
+            administration.allow_estimates()
         is_hurried = self.error is not None  # a hurried reading ignores the cooldown
         while self.watched:
             # No page is open, so the second connection is not needed.
@@ -280,8 +280,8 @@ class BrokerWatcher(Watcher):
             async with asyncio.timeout(_READ_TIMEOUT_SECONDS):
                 depths = await read_depths(connection, self.place, self._service.app is not None)
                 self._record_reading(self.asked_at, depths, await self._read_behind_keys(connection, depths))
-                if self.viewed and isinstance(connection, Retrying):
-                    await self._read_retries(connection)
+                if self.viewed and (retrying := Retrying.if_offered(connection)) is not None:
+                    await self._read_retries(retrying)
                 if started_at >= self._next_details_at and (self.viewed or is_first):
                     await self._read_details(connection)
                     self._next_details_at = started_at + _DETAILS_INTERVAL_SECONDS
@@ -339,7 +339,7 @@ class BrokerWatcher(Watcher):
         )
         return next(declared, None) or Subscription(key.name, key.group)
 
-    async def _read_retries(self, connection: Retrying) -> None:
+    async def _read_retries(self, retrying: Retrying) -> None:
         """Read the retries of the queues that may have some, those with the oldest messages first."""
         queues = [queue for queue in self.queues.values() if queue.key.group and not queue.depth.dead_letters]
         # A count of None is unknown, and may hide retries.
@@ -347,14 +347,15 @@ class BrokerWatcher(Watcher):
         candidates.sort(key=lambda queue: (-(queue.depth.oldest or 0.0), -(queue.depth.delayed or 0)))
         by_queue: dict[QueueKey, Sequence[RetryingMessage]] = {}
         for queue in candidates[:_MAX_QUEUES_INSPECTED]:
-            retries = await connection.retries(self.subscription_of(queue.key), MAX_RETRIES_PER_QUEUE)
+            retries = await retrying.retries(self.subscription_of(queue.key), MAX_RETRIES_PER_QUEUE)
             by_queue[queue.key] = [msgspec.structs.replace(retry, body=b"") for retry in retries]
         for queue in queues:
             queue.retries = by_queue.get(queue.key, ())
 
     async def _read_details(self, connection: Connection) -> None:
+        details = Details.if_offered(connection)
         try:
-            self.details = await connection.details(self.place.subscriptions) if isinstance(connection, Details) else ()
+            self.details = () if details is None else await details.details(self.place.subscriptions)
         except BrokerError as error:  # perhaps a missing right; the queues are still known
             problem = f"The details of {self.url} cannot be read", str(error)
             self.details = [Detail(title="Details", columns=(), rows=(), problems=[problem])]

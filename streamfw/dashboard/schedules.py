@@ -78,7 +78,7 @@ async def _read_times(site: Site, broker: BrokerWatcher) -> dict[Subscriber, Sch
     times: dict[Subscriber, ScheduleTimes] = {}
     async with request_connection(broker) as connection:
         store = ScheduleStore.of(connection)
-        now = await store_time(store)
+        now = await store_time(connection)
         for subscriber, schedule in started.items():
             passed = await store.fired(subscriber.queue.name, now)
             times[subscriber] = ScheduleTimes(
@@ -121,7 +121,7 @@ async def fire(site: Site, request: Request, form: QueryParams) -> Response:
     if form.get("url") != broker.url:
         raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
     async with request_connection(broker) as connection:
-        id = await fire_now(scheduled, ScheduleStore.of(connection), is_job=firing_recorder is not None)
+        id = await fire_now(scheduled, connection, is_job=firing_recorder is not None)
     if id is None:
         raise HTTPException(
             409, f"{scheduled.name} was not run: it has overlap='skip', and an earlier run is unfinished."

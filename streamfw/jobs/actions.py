@@ -135,7 +135,8 @@ async def retry_jobs_now(connection: Connection, subscription: Subscription, key
     # with one call per job. Django tasks share one call, because their delay can always be ended unless it is already
     # over.
     batches = [keys] if is_task_queue(subscription.name) else [[key] for key in keys]
+    retrying = Retrying.if_offered(connection)
     for batch in batches:
-        if not isinstance(connection, Retrying) or not await connection.retry_now(subscription, batch):
+        if retrying is None or not await retrying.retry_now(subscription, batch):
             unchanged |= dict.fromkeys(batch, "its retry has begun, or it waits where the broker cannot end its delay")
     return unchanged

@@ -35,7 +35,8 @@ _MAX_ROWS_PER_READ: Final = 100  # low, because the rows have histories
 
 def with_job_reopening(letters: DeadLetters, connection: Connection) -> DeadLetters:
     """Return the dead letters of a connection, with a `requeue` that also reopens their jobs in that broker."""
-    return _ReopeningDeadLetters(letters, connection) if isinstance(connection, JobStore) else letters
+    store = JobStore.if_offered(connection)
+    return letters if store is None else _ReopeningDeadLetters(letters, store)
 
 
 class _ReopeningDeadLetters(DeadLetters):

@@ -64,7 +64,7 @@ class SearchResult(NamedTuple):
 
 @runtime_checkable
 class PeeksClaims(Protocol):
-    """A broker whose `peek` leaves out the messages that consumers have taken, but that can read them."""
+    """An `Administration` whose `peek` leaves out the messages that consumers have taken, but that can read them."""
 
     async def peek_claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
         """Return the first messages that consumers have, with their bodies. Raises `BrokerError`."""
@@ -73,7 +73,8 @@ class PeeksClaims(Protocol):
 
 def peek_delivers(connection: Connection) -> bool:
     """Return whether a look at the waiting messages may count as their delivery."""
-    return isinstance(connection, Administration) and connection.peek_delivers
+    administration = Administration.if_offered(connection)
+    return administration is not None and administration.peek_delivers
 
 
 async def search_waiting(
@@ -107,9 +108,10 @@ async def search_waiting(
 
 async def search_claimed(connection: Connection, subscription: Subscription, wanted: MessageFilter) -> SearchResult:
     """Search the messages that processes have fetched, if the broker shows them. Raises `BrokerError`."""
-    if not subscription.group or not isinstance(connection, PeeksClaims):
+    administration: object = Administration.if_offered(connection)
+    if not subscription.group or not isinstance(administration, PeeksClaims):
         return SearchResult()
-    messages = await connection.peek_claimed(subscription, _MAX_CLAIMS_READ)
+    messages = await administration.peek_claimed(subscription, _MAX_CLAIMS_READ)
     return SearchResult(wanted.apply(messages), len(messages), len(messages) >= _MAX_CLAIMS_READ)
 
 
@@ -128,8 +130,8 @@ def without_ids_of(messages: Sequence[Message], shown: Sequence[Message]) -> lis
 async def read_oldest(connection: Connection, subscription: Subscription, limit: int) -> tuple[list[Message], bool]:
     """Return the retries and the first `limit` messages of a queue, and whether it may have more."""
     retries: Sequence[Message] = ()
-    if isinstance(connection, Retrying) and subscription.group:  # only some brokers can list their retries
-        retries = await connection.retries(subscription, min(limit, _MAX_RETRIES_READ))
+    if subscription.group and (retrying := Retrying.if_offered(connection)) is not None:
+        retries = await retrying.retries(subscription, min(limit, _MAX_RETRIES_READ))
     waiting = await Administration.of(connection).peek(subscription, limit)
     return [*retries, *without_ids_of(waiting, retries)], len(waiting) >= limit
 

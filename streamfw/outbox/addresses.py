@@ -73,7 +73,7 @@ class BrokerAddresses:
         if isinstance(through, UnitOfWork) and through is not CURRENT_UNIT.get(None):
             return None  # a test's fake of a caller's transaction
         store = through if isinstance(through, Connection) else self._store()
-        return store.relays().addresses() if isinstance(store, RelayStore) else None
+        return RelayStore.of(store).relays().addresses() if isinstance(store, RelayStore) else None
 
     async def refresh(self, through: Connection | UnitOfWork | None = None, *, force: bool = False) -> None:
         """Update the addresses from the store, unless they were read lately and `force` is not set."""

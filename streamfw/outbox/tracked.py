@@ -239,8 +239,8 @@ class Tracked(Sender):
 
     def _new_finished_publishes(self, app: RunningApp) -> FinishedPublishes | None:
         """Return the marks of finished messages. None for a store of another package that cannot keep them."""
-        store = app.connection(self._store)
-        if not isinstance(store, MarkStore):
+        store = MarkStore.if_offered(app.connection(self._store))
+        if store is None:
             return None
         return FinishedPublishes(self._app_name, store.marks)
 

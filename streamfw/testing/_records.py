@@ -330,7 +330,8 @@ class PublishRecorder:
             self._watch_transactions(broker, connection)
         # A `MemoryConnection` fires with `connection.publish` too.
         if not isinstance(connection, MemoryConnection) and isinstance(connection, ScheduleStore):
-            vars(connection)["fire"] = partial(self._fire_recorded, broker, connection.fire)
+            store = ScheduleStore.of(connection)
+            vars(store)["fire"] = partial(self._fire_recorded, broker, store.fire)
 
     async def _fire_recorded(
         self,

@@ -35,9 +35,11 @@ from streamfw_postgres.log.log_table import LogTable
 from streamfw_postgres.log.open_log import OpenLog
 from streamfw_postgres.log.tables import INTAKE
 from streamfw_postgres.own_tables.opening import OwnTables
+from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.shared.store import PostgresLogs
 from streamfw_postgres.wal.change import LogSource
 
+from .claimed import read_claimed
 from .queue_commands import PostgresStandardQueues, PostgresTableQueues
 
 # If a shared group and a queue have the same name and group, commands add this suffix to the shared group's name.
@@ -77,6 +79,12 @@ class PostgresAdministration(Administration, Retrying, Discarding):
     def allow_estimates(self) -> None:
         """See `Administration.allow_estimates`."""
         self._standard_queues.allow_estimates()
+
+    async def has_more_rows_than(self, count: int) -> bool:
+        """Return whether the table of messages has more than `count` rows. Reads only that many index entries."""
+        self._access.check_open()
+        sql = with_schema("select exists (select from {schema}.message offset $1)", self._access.settings.schema)
+        return bool(await self._access.admin_connection.value(sql, count))
 
     async def registered_groups(self) -> Sequence[tuple[str, str]]:
         """See `DatabaseAdministration.registered_groups`."""
@@ -125,6 +133,14 @@ class PostgresAdministration(Administration, Retrying, Discarding):
                     waiting = await waiting_messages(log, replica, limit)
                 return [*waiting, *await self._queues.peek(Subscription(table.name, INTAKE), limit - len(waiting))]
         return await self._queues.peek(subscription, limit)
+
+    async def claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
+        """See `streamfw.administration.unstarted.ListsClaims`."""
+        access = self._access
+        access.check_open()
+        return await read_claimed(
+            access.admin_connection, access.settings.schema, subscription.name, subscription.group, limit
+        )
 
     async def peek_claimed(self, subscription: Subscription, limit: int) -> Sequence[Message]:
         """Return the first messages of the standard table that consumers have."""

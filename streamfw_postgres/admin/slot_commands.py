@@ -43,7 +43,7 @@ def _wal_sources(subscriptions: Sequence[Subscription]) -> list[tuple[LogSource,
 
 
 class SlotCommands(Details):
-    """The commands that `PostgresConnection` offers for replication slots. The methods raise `BrokerError`.
+    """The commands for replication slots. The methods raise `BrokerError`.
 
     A *gap* records that the subscribers of a slot may have missed changes.
     """

@@ -11,7 +11,6 @@ from streamfw.contracts.administration import Finished, MessageHistory, Pausing
 from streamfw_postgres.access import DatabaseAccess
 from streamfw_postgres.history.reader import read_history
 from streamfw_postgres.history.tables import HISTORY
-from streamfw_postgres.schema.identifiers import with_schema
 
 from .explain import Explained, explain
 from .queue_commands import table_refusal
@@ -20,7 +19,7 @@ from .status import Status, read_status
 
 
 class StandardTableCommands(Pausing, MessageHistory):
-    """Commands to which `PostgresConnection` forwards. They raise `BrokerError`.
+    """Commands for the standard table. They raise `BrokerError`.
 
     `notify_available` wakes the subscribers of a queue.
     """
@@ -70,12 +69,6 @@ class StandardTableCommands(Pausing, MessageHistory):
         """Execute a subscriber's statements for up to 100 messages, undo all changes, and return the query plans."""
         self._access.check_open()
         return await explain(self._connection, self._access.statements, self._schema, name, group)
-
-    async def has_more_rows_than(self, count: int) -> bool:
-        """Return whether the table of messages has more than `count` rows. Reads only that many index entries."""
-        self._access.check_open()
-        sql = with_schema("select exists (select from {schema}.message offset $1)", self._schema)
-        return bool(await self._connection.value(sql, count))
 
     async def status(self) -> Status:
         """Return the depth, age and health of every queue. This reads the index entries of all messages, so do not call

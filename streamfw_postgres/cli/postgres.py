@@ -33,6 +33,7 @@ from streamfw.cli.output import (
 from streamfw.cli.pause import set_paused
 from streamfw.cli.peek import resolve_subscription
 from streamfw.cli.typer_program import Program
+from streamfw.contracts.store.pauses import PauseStore
 from streamfw.errors import BrokerRefused
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, number
@@ -93,7 +94,7 @@ async def _warn_of_sequences(broker: PostgresBroker) -> None:
 def status(broker: BrokerUrl = None, app: AppOption = None, json: AsJson = False) -> None:
     """Show the waiting messages and age of every queue, and the state of the table."""
     target = POSTGRES.broker(broker, app)
-    report = POSTGRES.on(target, PostgresConnection.status)
+    report = POSTGRES.on(target, lambda connection: connection.standard_table.status())
     if json:
         say_json(report)
         return
@@ -115,7 +116,7 @@ def history(
     """Show the finished messages of a queue with a history: Queue(.., history=timedelta(days=7))."""
     target = POSTGRES.broker(broker, app, name)
     messages = POSTGRES.on(
-        target, lambda connection: connection.history(name, message_id=message_id, key=key, limit=limit)
+        target, lambda connection: connection.standard_table.history(name, message_id=message_id, key=key, limit=limit)
     )
     if not needs_table(messages, json, "No finished message is remembered."):
         return
@@ -174,7 +175,7 @@ def _pause_or_resume(name: str, url: str | None, app: str | None, group: str | N
         groups = await (connection.pause if paused else connection.resume)(name, group)
         if not paused:
             groups = sorted({*groups, *await _remove_stored_pauses(connection, name, group)})
-        if not groups and group is not None and await connection.logs(name):
+        if not groups and group is not None and await connection.log_store.logs(name):
             raise CommandError(f"{name!r} is a log, whose groups pause and resume together: leave out --group")
         if not groups:
             await require_queue(connection, name)  # raises for an unknown queue
@@ -188,7 +189,7 @@ def _pause_or_resume(name: str, url: str | None, app: str | None, group: str | N
 async def _remove_stored_pauses(connection: PostgresConnection, name: str, group: str | None) -> list[str]:
     """Remove the pauses that `streamfw pause` has stored for single groups of a log, and return these groups."""
     try:
-        stored = await connection.pauses()
+        stored = await PauseStore.of(connection).pauses()
     except BrokerRefused as error:
         warn(f"a pause of `streamfw pause` may stay: {error}")
         return []
@@ -198,7 +199,7 @@ async def _remove_stored_pauses(connection: PostgresConnection, name: str, group
         if stored_pause.name == name and group in (None, stored_pause.group) and not stored_pause.broker
     ]
     for stored_pause in matching:
-        await connection.remove_pause(stored_pause)
+        await PauseStore.of(connection).remove_pause(stored_pause)
     return [stored_pause.group for stored_pause in matching]
 
 
@@ -235,8 +236,8 @@ def explain(
     target = POSTGRES.broker(broker, app, name)
 
     async def run_explain(connection: PostgresConnection) -> Sequence[Explained]:
-        connection.refuse_table(name, "explain its statements", "use auto_explain")  # raises for an own table
-        return await connection.explain(
+        connection.standard_table.refuse_own_table(name, "explain its statements", "use auto_explain")
+        return await connection.standard_table.explain(
             name, (await resolve_subscription(connection, Place(target), name, group)).group
         )
 

@@ -15,6 +15,7 @@ import typer
 
 from streamfw.administration.findings import as_sentence
 from streamfw.app.suggested_commands import complete_commands, suggest_command
+from streamfw.broker import Subscription
 from streamfw.cli.brokers import places_to_change
 from streamfw.cli.output import (
     AppOption,
@@ -33,6 +34,7 @@ from streamfw.cli.output import (
 from streamfw.config.command_urls import with_broker
 from streamfw.util.printable import printable
 from streamfw.util.quantities import format_mebibytes
+from streamfw_postgres.admin.slot_commands import SlotCommands
 from streamfw_postgres.admin.slots import SlotListing, is_abandoned, slot_detail, slot_problems
 from streamfw_postgres.broker import PostgresBroker
 from streamfw_postgres.connection import PostgresConnection
@@ -67,7 +69,7 @@ def wal(
     """Create the replication slots and publications for the Wal() subscribers of an app."""
     if app is None:
         raise CommandError("--app MODULE:APP is needed, because its subscribers say which tables they read")
-    steps = _run_on_each_wal_broker(broker, app, partial(PostgresConnection.prepare_log, plan=plan))
+    steps = _run_on_each_wal_broker(broker, app, partial(SlotCommands.prepare_log, plan=plan))
     show_steps([f"{step};" for step in steps] if plan else steps, plan, "executed", "\n")
 
 
@@ -76,16 +78,20 @@ def reshard(broker: BrokerUrl = None, app: AppOption = None) -> None:
     """Change the number of shards to the shards= of an app's Wal() subscribers. Processes with the old number stop."""
     if app is None:
         raise CommandError("--app MODULE:APP is needed, because its subscribers have the new number")
-    show_steps(_run_on_each_wal_broker(broker, app, PostgresConnection.reshard), False, "executed", "\n")
+    show_steps(_run_on_each_wal_broker(broker, app, SlotCommands.reshard), False, "executed", "\n")
 
 
 def _run_on_each_wal_broker(broker: str | None, app: str, change: Callable[..., Awaitable[Sequence[str]]]) -> list[str]:
     """Call `change` with the subscriptions of each broker whose log the app reads. Return all steps."""
+
+    def change_slots(connection: PostgresConnection, subscriptions: Sequence[Subscription]) -> Awaitable[Sequence[str]]:
+        return change(connection.slot_commands, subscriptions)
+
     steps: list[str] = []
     for place in places_to_change(broker, app):
         reads_log = any(isinstance(subscription.source, LogSource) for subscription in place.subscriptions)
         if reads_log and isinstance(place.broker, PostgresBroker):
-            steps += POSTGRES.on(place.broker, partial(change, subscriptions=place.subscriptions))
+            steps += POSTGRES.on(place.broker, partial(change_slots, subscriptions=place.subscriptions))
     return steps
 
 
@@ -120,13 +126,13 @@ def slots(
     if drop is not None:
         if not yes:
             confirm_on(target, f"Drop {drop}? Its reader misses all changes until it has a new slot")
-        POSTGRES.on(target, lambda connection: connection.drop_slot(drop, on_primary=on_primary))
+        POSTGRES.on(target, lambda connection: connection.slot_commands.drop_slot(drop, on_primary=on_primary))
         if json:
             say_json({"dropped": drop})
         else:
             say(f"Dropped {drop}.")
         return
-    listing = POSTGRES.on(target, lambda connection: connection.slot_listing())
+    listing = POSTGRES.on(target, lambda connection: connection.slot_commands.slot_listing())
     where = " on the primary" if listing.standby.error else ""
     # It prints the JSON, or the text for no rows.
     if needs_table(listing.slots, json, f"There are no replication slots{where}."):
@@ -162,8 +168,8 @@ def _print_problems(listing: SlotListing, target: PostgresBroker) -> None:
 
 def _accept_gaps(target: PostgresBroker, slot: str, yes: bool, json: bool) -> None:
     """Show the gaps of a slot and its shards, ask for a confirmation unless `yes` is set, and accept them."""
-    gaps = POSTGRES.on(target, lambda connection: connection.gaps(slot))
-    all_gaps = POSTGRES.on(target, lambda connection: connection.gaps())
+    gaps = POSTGRES.on(target, lambda connection: connection.slot_commands.gaps(slot))
+    all_gaps = POSTGRES.on(target, lambda connection: connection.slot_commands.gaps())
     other_slots = ", ".join(sorted({gap.slot for gap in all_gaps} - {gap.slot for gap in gaps}))
     if not gaps:
         raise CommandError(f"slot {slot!r} has no gap in this database; slots with a gap: {other_slots or 'none'}")
@@ -174,7 +180,7 @@ def _accept_gaps(target: PostgresBroker, slot: str, yes: bool, json: bool) -> No
             say(f"{gap.slot}: {gap.reason}.")
     if not yes:
         confirm_on(target, "Accept that these changes may be missed? This delivers nothing again")
-    POSTGRES.on(target, lambda connection: connection.accept_gaps(gaps))
+    POSTGRES.on(target, lambda connection: connection.slot_commands.accept_gaps(gaps))
     if json:
         say_json({"accepted": gaps})
     else:
@@ -190,7 +196,9 @@ def copy(
     app: AppOption = None,
 ) -> None:
     """Deliver the existing rows of a table again, while its changes go on."""
-    slot_names = POSTGRES.on(POSTGRES.broker(broker, app, name), lambda connection: connection.copy_again(name))
+    slot_names = POSTGRES.on(
+        POSTGRES.broker(broker, app, name), lambda connection: connection.slot_commands.copy_again(name)
+    )
     if not slot_names:
         raise CommandError(f"no subscriber has copied {name!r}: it needs Wal({name!r}, snapshot=True)")
     say(f"The rows of {name} are delivered again for {', '.join(slot_names)}.")

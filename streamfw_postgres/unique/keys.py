@@ -117,7 +117,7 @@ class PostgresUniqueMessages(UniqueMessages):
         self._schema = access.settings.schema
         self._wake_queue = wake_queue
 
-    async def windows(self, name: str) -> dict[str, str]:
+    async def open_windows(self, name: str) -> dict[str, str]:
         """Return the unique keys whose windows are open, by message id. The table may be missing."""
         connection = self._access.admin_connection
         if not await connection.value(
@@ -128,7 +128,7 @@ class PostgresUniqueMessages(UniqueMessages):
 
     async def end_windows(self, name: str, message_ids: Sequence[str]) -> None:
         """End the windows that these messages have begun."""
-        windows = await self.windows(name)
+        windows = await self.open_windows(name)
         keys = [windows[message_id] for message_id in message_ids if message_id in windows]
         await self._access.admin_connection.count(with_schema(END_WINDOWS_SQL, self._schema), name, keys, message_ids)
 

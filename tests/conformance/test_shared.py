@@ -3,6 +3,7 @@
 import pytest
 
 from streamfw import Shared
+from streamfw.administration import Administration
 from streamfw.broker import Subscription
 from streamfw.testing.conformance import AppConformance
 from streamfw_kafka import KafkaBroker, Topic
@@ -70,13 +71,14 @@ class TestTopic(test_kafka.TestKafka):
         withdraw = KafkaBroker.connection_type.withdraw
 
         async def as_the_command_does(connection, name, group):
-            await connection.queues([Subscription(name, group)])
+            await Administration.of(connection).queues([Subscription(name, group)])
             return await withdraw(connection, name, group)
 
         monkeypatch.setattr(KafkaBroker.connection_type, "withdraw", as_the_command_does)
         store = PostgresBroker(common.dsn, auto_migrate=True)
         async with store.connect() as connection:
-            connection.watch("nothing", print)  # starts the listener, which no test then counts as its own task
+            # Starts the listener, which no test then counts as its own task.
+            connection.log_store.watch("nothing", print)
             await connection._wakeups.listener.listening.wait()
             share(
                 monkeypatch,

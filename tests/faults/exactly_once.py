@@ -16,6 +16,7 @@ from pathlib import Path
 from uuid import uuid4
 
 from streamfw import App
+from streamfw.administration import Administration
 from streamfw_postgres import PostgresBroker, migrate
 from tests.faults.plan import fault_plan
 from tests.faults.shop import is_undeliverable
@@ -97,7 +98,7 @@ async def exactly_once_run(
             services.kill(role)
         await worked_off(partial(missing, "shipper", messages), f"all is shipped, see {services.log}")
         operator = await stack.enter_async_context(App(broker=events).running())
-        stored = await operator.connection().dead_letters(f"{topic}.dead")
+        stored = await Administration.of(operator.connection()).dead_letters(f"{topic}.dead")
         letters: set[int] = set()
 
         async def unlisted() -> int:

@@ -171,7 +171,7 @@ class Shop:
             await until("the app is healthy", lambda: asyncio.sleep(0, app.health().ok))
         await engine.dispose()
         async with broker.connect() as connection:
-            assert not await connection.gaps(), "the log has a gap"
+            assert not await connection.slot_commands.gaps(), "the log has a gap"
 
     async def _sell(self):
         facts = self.operator.primary.facts.named("shop")

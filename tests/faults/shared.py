@@ -12,9 +12,11 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import asdict
 
+from streamfw.administration import Administration
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.shared import snapshots
 from streamfw.brokerkit.shared.inspection import inspect_group
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerError
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_postgres import PostgresBroker
@@ -129,7 +131,7 @@ class Run:
     async def left(self):
         self.members.check()
         with suppress(BrokerError):
-            (status,) = [one for one in await self.connection.queues() if one.name == "jobs"]
+            (status,) = [one for one in await Administration.of(self.connection).queues() if one.name == "jobs"]
             await asyncio.sleep(0.2)
             return status.waiting + status.in_work + status.delayed
         return 10**9
@@ -139,7 +141,9 @@ class Run:
         for name in self.members.names:
             self.members.send(name, signal.SIGUSR1)
         await asyncio.sleep(0.3)
-        async with inspect_group(await self.connection.open_log(LOG), self.connection, "default") as fresh:
+        async with inspect_group(
+            await self.connection.open_log(LOG), JournalStore.of(self.connection), "default"
+        ) as fresh:
             paths = [self.directory / f"{name}.state" for name in self.members.names]
             return all(path.exists() and path.read_bytes() == snapshots.dump(fresh.machine) for path in paths)
 
@@ -157,7 +161,7 @@ async def shared_run(server, directory, seed, messages, faults, members=4):
     """Return the counts for the soak. Fails if the oracle objects."""
     chance = random.Random(seed)
     async with PostgresBroker(server.facts.dsn, auto_migrate=True).connect() as connection:
-        await connection.create_log(LOG)
+        await connection.log_store.create_log(LOG)
         run = Run(server, directory, connection)
         publishing = asyncio.create_task(run.publish(max(1, messages // faults // 20)))
         try:

@@ -14,6 +14,7 @@ from datetime import timedelta
 from aiokafka.admin import AIOKafkaAdminClient
 
 from streamfw import App, DeadLetter, Retry, Shared, subscriber
+from streamfw.administration import Administration
 from streamfw.errors import BrokerRefused
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_kafka import KafkaBroker, Topic
@@ -114,19 +115,21 @@ class Operator:
         assert not any(await admin.publish([outgoing(self.name, b"%d" % n, key=str(n), delay=delay) for n in numbers]))
 
     async def is_known(self, admin):
-        return {one.group for one in await admin.queues() if one.name == self.name} >= self.accounts.keys()
+        return {
+            one.group for one in await Administration.of(admin).queues() if one.name == self.name
+        } >= self.accounts.keys()
 
     # -- the steps
 
     async def forget(self, admin):
         if self.group in self.apps and self.shared:
             try:
-                await admin.withdraw(self.name, self.group)
+                await Administration.of(admin).withdraw(self.name, self.group)
             except BrokerRefused:
                 return
             raise AssertionError("a running group was forgotten")
         await self.stop(self.group)
-        await admin.withdraw(self.name, self.group)
+        await Administration.of(admin).withdraw(self.name, self.group)
         self.accounts[self.group].discard(surely=True, but=self.due)
         await self.start(self.group)
 
@@ -137,7 +140,7 @@ class Operator:
         self.stored = []
 
     async def empty(self, admin):
-        (table,) = await admin.logs(self.name)
+        (table,) = await admin.log_store.logs(self.name)
         if self.chance.random() < 0.5:
             return await table.purge()
         await OpenLog(table).locate("latest")
@@ -147,9 +150,9 @@ class Operator:
     async def recreate(self, admin):
         for group, account in self.accounts.items():
             await self.stop(group)
-            await admin.withdraw(self.name, group)
+            await Administration.of(admin).withdraw(self.name, group)
             account.discard(surely=True)
-        await admin.withdraw(self.name, "streamfw.log")
+        await Administration.of(admin).withdraw(self.name, "streamfw.log")
         self.stored = []
         await self.start(self.other)
         await self.start(self.group)
@@ -166,7 +169,7 @@ class Operator:
 
     async def requeue(self, admin):
         await eventually(lambda: self.is_known(admin))
-        letters, account = await admin.dead_letters(f"{self.name}.dead"), self.accounts[self.group]
+        letters, account = await Administration.of(admin).dead_letters(f"{self.name}.dead"), self.accounts[self.group]
         found = await letters.list(1000)
         numbers = [int(one.body) for one in found]
         account.expect(numbers)
@@ -178,7 +181,7 @@ class Operator:
         self.behind = False
         await self.catch_up(self.group)
         await self.stop(self.group)
-        await admin.withdraw(self.name, self.group)
+        await Administration.of(admin).withdraw(self.name, self.group)
         self.shared = not self.shared
         await self.start(self.group)
         await self.write(admin)
@@ -199,7 +202,9 @@ class KafkaOperator(Operator):
             await self.change(admin)
         admin.listed_groups.clear()
         if self.chance.random() < 0.5:  # with --app
-            await admin.queues([one.subscription for one in self.app(self.group).build().subscribers])
+            await Administration.of(admin).queues(
+                [one.subscription for one in self.app(self.group).build().subscribers]
+            )
         await super().forget(admin)
 
     async def empty(self, admin):

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from streamfw.administration import Administration
 from streamfw.errors import BrokerRefused
 
 from .shared import KILLED, SUSPENDED, judge, shared_run
@@ -58,7 +59,7 @@ async def test_a_running_group_cannot_be_forgotten_after_its_topic_was_recreated
             await run.write(admin)
             await run.catch_up(run.group)
             with pytest.raises(BrokerRefused, match="still reads"):
-                await admin.withdraw(run.name, run.group)
+                await Administration.of(admin).withdraw(run.name, run.group)
         finally:
             for group in run.accounts:
                 await run.stop(group)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from streamfw import App, subscriber
+from streamfw.contracts.store.tracked import TrackedStore
 from streamfw.outbox import Tracked
 from streamfw_postgres import PostgresBroker, migrate
 from tests.faults.processes import Processes
@@ -56,7 +57,7 @@ async def test_everything_that_was_published_is_handled(database: Postgres, rabb
         async with finisher.running():
 
             async def left() -> int:
-                return (await app.connection("db").tracked().waiting())[0]
+                return (await TrackedStore.of(app.connection("db")).tracked().waiting())[0]
 
             await worked_off(left)
         assert published - set(handled) == set()

@@ -138,7 +138,7 @@ class Operator:
     async def accept(self):
         if self.oracle.gaps:
             async with self.service.console() as connection:
-                await connection.accept_gaps(await connection.gaps())
+                await connection.slot_commands.accept_gaps(await connection.slot_commands.gaps())
             self.oracle.gaps = set()
             await self.oracle.judge()
             self.oracle.counts["accept"] += 1
@@ -293,7 +293,7 @@ class Operator:
             service.shards = before
             try:
                 async with service.console() as connection:
-                    await connection.reshard(subscriptions)
+                    await connection.slot_commands.reshard(subscriptions)
             except BrokerRefused as error:  # a copy or an earlier change has to end first
                 service.members[0].errors.append(str(error))
                 if left := re.search(r"'(\w+)' is used for something else", str(error)):

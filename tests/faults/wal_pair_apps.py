@@ -171,4 +171,4 @@ class Service:
 
     async def gaps(self):
         async with self.console() as connection:
-            return set(await connection.gaps())
+            return set(await connection.slot_commands.gaps())

@@ -9,6 +9,7 @@ import pytest
 import streamfw.discarding
 import streamfw_postgres
 from streamfw import App, every, subscriber
+from streamfw.administration import Administration
 from streamfw.contracts.store.pauses import GroupPause, PauseStore
 from tests.helpers import eventually
 
@@ -64,7 +65,7 @@ async def test_a_script_counts_requeues_and_removes_messages(page, broker, url):
     async with app.broker().connect() as connection:
         page["connection"] = connection
         async with app.running():
-            page["letters"] = await connection.dead_letters("orders.dead")
+            page["letters"] = await Administration.of(connection).dead_letters("orders.dead")
             ids = await app.publish_many("orders", [1, 2, 3])
             await eventually(all_are_dead)
         assert await page["requeue"](connection) == 3

@@ -19,6 +19,14 @@ async def until(condition):
             await asyncio.sleep(0.02)
 
 
+def dead_letters_of(connection, name):
+    if hasattr(connection, "dead_letters"):  # the first releases have no contracts
+        return connection.dead_letters(name)
+    from streamfw.administration import Administration
+
+    return Administration.of(connection).dead_letters(name)
+
+
 def source(name, form):
     if form != "postgres-log":
         return name
@@ -46,7 +54,7 @@ async def queues(store, url, name, form=""):
         await until(lambda: len(got) >= 2)
         if not store:
             async with app.broker().connect() as connection:
-                assert await (await connection.dead_letters(f"{name}.dead")).requeue() == 1
+                assert await (await dead_letters_of(connection, f"{name}.dead")).requeue() == 1
             await until(lambda: len(got) >= 3)
     if store:
         async with App(brokers={"default": url}).running() as app:
@@ -70,7 +78,7 @@ async def switches(store, url, name):
             await app.publish(name, 0, key="k", headers={"type": "placed"})
             await until(lambda: got)
         else:
-            assert await (await app.connection().dead_letters(f"{name}.dead")).requeue() == 1
+            assert await (await dead_letters_of(app.connection(), f"{name}.dead")).requeue() == 1
             await until(lambda: len(got) >= 3)
     if store:
         async with App(broker=url).running() as app:
@@ -186,7 +194,8 @@ async def slots(store, url, dsn, name):
     async def with_connection(app, method):
         built = app.build()
         async with built.brokers["default"].connect() as connection:
-            await getattr(connection, method)([one.subscription for one in built.subscribers])
+            commands = getattr(connection, "slot_commands", connection)  # until 0.10.0, the connection had them
+            await getattr(commands, method)([one.subscription for one in built.subscribers])
 
     sql = await asyncpg.connect(dsn)
     if store:
@@ -205,9 +214,9 @@ async def slots(store, url, dsn, name):
         for is_accepted in (False, True):
             async with app("gapped", 1).running() as gapped:
                 await until(lambda is_accepted=is_accepted: gapped.health().ok == is_accepted)
-                gaps = await gapped.connection().gaps()
+                gaps = await gapped.connection().slot_commands.gaps()
                 got.append(["gaps", len(gaps), "healthy", gapped.health().ok])
-                await gapped.connection().accept_gaps(gaps)
+                await gapped.connection().slot_commands.accept_gaps(gaps)
         await write("upgraded")
         async with app("item", 2).running():
             await until(lambda: len(got) >= 2 + 24)

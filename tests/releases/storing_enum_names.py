@@ -9,6 +9,8 @@ import asyncio
 import sys
 from enum import Enum
 
+from storing import dead_letters_of
+
 from streamfw import App, DeadLetter, subscriber
 from streamfw.inbox import Inbox
 
@@ -37,7 +39,7 @@ async def main(broker, store, value, choice, *ids):
     async with App(broker=broker).running() as other:
         await other.publish(Names.ORDERS, "left", message_id=f"left-after-{ids[-1]}", key="one partition")
         letters = await (
-            await other.connection().dead_letters(app.build().subscribers[0].subscription.listed_at)
+            await dead_letters_of(other.connection(), app.build().subscribers[0].subscription.listed_at)
         ).list()
     print(*handled, "|", *sorted(letter.message_id for letter in letters if letter.message_id.endswith(value)))
 

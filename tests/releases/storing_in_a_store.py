@@ -8,7 +8,7 @@ import gc
 import json
 import sys
 
-from storing import until
+from storing import dead_letters_of, until
 
 from streamfw import App, DeadLetter, Message, subscriber
 from streamfw.jobs import Finished, Jobs, Progress
@@ -277,7 +277,7 @@ async def refunds(store, url):
 
     # No time to count the letters in the drain: 0.10.0 can hang if that count ends together with its timeout.
     async with App(ship, name="released", broker=url, drain_timeout=0.001).running() as app:
-        letters = await app.connection().dead_letters("orders.dead")
+        letters = await dead_letters_of(app.connection(), "orders.dead")
         if store:
             await app.publish("orders", 1)
             await until_listed(1)

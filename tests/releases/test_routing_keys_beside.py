@@ -16,11 +16,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.rabbit, pytest.mark.xdist_group("rel
 RELAY = """
 import asyncio, sys
 from streamfw import App
+from streamfw.administration import Administration
 
 async def main():
     async with App(name="users", brokers={"default": sys.argv[1], "db": sys.argv[2]}, store="db").running() as app:
+        store = Administration.of(app.connection("db"))
         async with asyncio.timeout(100):
-            while any(queue.waiting or queue.in_work for queue in await app.connection("db").queues()):
+            while any(queue.waiting or queue.in_work for queue in await store.queues()):
                 await asyncio.sleep(0.05)
 
 asyncio.run(main())

@@ -115,7 +115,7 @@ async def publisher(dsn: str, name: str) -> AsyncIterator[PostgresConnection]:
     """Create a log, and yield a connection that appends to it."""
     async with PostgresBroker(dsn).connect() as connection:
         assert isinstance(connection, PostgresConnection)
-        await connection.create_log(Log(name))
+        await connection.log_store.create_log(Log(name))
         yield connection
 
 

@@ -44,7 +44,7 @@ class CrashRecords:
     """
 
     def __init__(self, store: CrashStore, subscription: Subscription) -> None:
-        self._store = store
+        self._store = CrashStore.of(store)
         # Processes with replication slots of their own handle the same changes at the same time.
         self._scope = _digest(subscription.name, subscription.group, getattr(subscription.source, "slot", None))
         self._lock = asyncio.Lock()  # keeps the exchanges in order

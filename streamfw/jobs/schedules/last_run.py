@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from streamfw.broker import Connection
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import BrokerError
@@ -28,12 +29,13 @@ def _last_run_key(schedule: str) -> str:
     return f"run.{schedule.removeprefix('schedule.')}"
 
 
-async def store_time(store: ScheduleStore) -> float:
+async def store_time(connection: Connection) -> float:
     """Return the current time by the store's clock, which all machines share.
 
     Without such a clock, use the local one.
     """
-    return await store.jobs().now() if isinstance(store, JobStore) else wall_time()
+    store = JobStore.if_offered(connection)
+    return wall_time() if store is None else await store.jobs().now()
 
 
 async def last_run(store: ScheduleStore, schedule: str) -> float | None:
@@ -41,12 +43,12 @@ async def last_run(store: ScheduleStore, schedule: str) -> float | None:
     return await store.fired(_last_run_key(schedule), _NEVER) or None
 
 
-async def record_run(store: ScheduleStore, schedule: str) -> None:
+async def record_run(connection: Connection, schedule: str) -> None:
     """Record that a firing was published. A failure is only logged, because the caller must not fire again."""
+    store = ScheduleStore.of(connection)
+    key = _last_run_key(schedule)
     try:
         # Replace the stored time with the current time, and publish nothing.
-        await store.fire(
-            _last_run_key(schedule), await store.fired(_last_run_key(schedule), _NEVER), await store_time(store), []
-        )
+        await store.fire(key, await store.fired(key, _NEVER), await store_time(connection), [])
     except BrokerError as error:
         logger.warning("%s has fired, but the time of that run is not stored: %s", schedule, error)

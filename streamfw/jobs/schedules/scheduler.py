@@ -61,8 +61,9 @@ async def is_paused(schedule: Schedule, subscriber: ScheduleSubscriber, store: C
         return True
     # Ask the store too. A subscriber notices a stored pause only after seconds, and the task's subscriber may be in
     # another process.
+    pause_store = PauseStore.if_offered(store)
     try:
-        stored_pauses = await store.pauses() if isinstance(store, PauseStore) else ()
+        stored_pauses = () if pause_store is None else await pause_store.pauses()
     except BrokerRefused:  # `PausePoller` warns of it
         return False
     queues = [subscriber.subscription.name]
@@ -191,9 +192,9 @@ class Scheduler(Component):
             times_to_fire = []
         if due_times:  # The stored time moves even if nothing is published.
             messages = [_firing_message(entry, moment) for moment in times_to_fire]
-            store = ScheduleStore.of(self._app.connection(entry.broker))
-            if await store.fire(entry.name, last_fired, due_times[-1], messages) and messages:
-                await record_run(store, entry.name)
+            connection = self._app.connection(entry.broker)
+            if await ScheduleStore.of(connection).fire(entry.name, last_fired, due_times[-1], messages) and messages:
+                await record_run(connection, entry.name)
 
     async def _overlaps(self, entry: ScheduleEntry, last_fired: float) -> bool:
         """Return whether an earlier firing is unfinished. The first of several such cases in a row is logged."""
@@ -220,11 +221,12 @@ class Scheduler(Component):
             pass
 
 
-async def fire_now(entry: ScheduleEntry, store: ScheduleStore, is_job: bool = False) -> str | None:
+async def fire_now(entry: ScheduleEntry, connection: Connection, is_job: bool = False) -> str | None:
     """Publish a firing outside of the schedule. Return its message id, or None if `overlap` leaves it out.
 
     With `is_job`, the firing gets a job's record, even if the schedule's regular firings have none.
     """
+    store = ScheduleStore.of(connection)
     while True:
         last_fired = await store.fired(entry.name, wall_time())
         if entry.schedule.overlap == "skip" and await store.has_unfinished(entry.name):
@@ -235,7 +237,7 @@ async def fire_now(entry: ScheduleEntry, store: ScheduleStore, is_job: bool = Fa
         if is_job:
             firing.headers = firing.headers.merged({JOB_HEADER: "1"})
         if await store.fire(entry.name, last_fired, last_fired + 1e-6, [firing]):
-            await record_run(store, entry.name)
+            await record_run(connection, entry.name)
             return firing.message_id
 
 

@@ -310,10 +310,9 @@ class Cell(ABC):
 
     async def stored_errors(self) -> list[str]:
         """Return the last errors of the retries that the broker lists."""
-        connection: object = self.client.connection()
-        if not isinstance(connection, Retrying):
+        if (retrying := Retrying.if_offered(self.client.connection())) is None:
             return []
-        return [retry.error for retry in await connection.retries(subscription_of(self.plan())[1])]
+        return [retry.error for retry in await retrying.retries(subscription_of(self.plan())[1])]
 
     # -- waiting
 

@@ -142,7 +142,7 @@ class ContractsConformance(StoreKit):
         # A store that declares `TrackedStore` by a flag, and not by inheriting from it, is older than `add_in`.
         if not (isinstance(connected_store, TrackedStore) and broker.offers(Transactions)):
             pytest.skip("the broker has no TrackedStore with Transactions")
-        tracked = connected_store.tracked()
+        tracked = TrackedStore.of(connected_store).tracked()
         message = outgoing(name)
         assert not await tracked.due(name, 3600, 10)
         assert type(tracked).add_in is not TrackedMessages.add_in, "a store with transactions implements add_in"

@@ -1,38 +1,54 @@
-"""`PostgresConnection` offers the contracts of its members without deriving from them."""
+"""`PostgresConnection` offers contracts through its parts."""
 
-import inspect
+import ast
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+import streamfw
 from streamfw.contracts.administration import Administration
 from streamfw_postgres import PostgresBroker
-from streamfw_postgres.connection import _FORWARDED_CONTRACTS, PostgresConnection
-from streamfw_postgres.forwarding import forwards_contracts
+from streamfw_postgres.connection import PostgresConnection
+
+CONTRACTS = list(PostgresConnection._part_names)
 
 
-def parameters(function):
-    return [(one.name, one.kind, one.default) for one in inspect.signature(function).parameters.values()]
-
-
-def test_each_contract_of_a_feature_is_offered_with_its_parameters():
-    """The type checkers do not compare these signatures, because the contracts are no bases."""
+def test_each_contract_of_a_feature_is_offered_by_one_part():
     broker = PostgresBroker("postgres://127.0.0.1:1/unused")
     connection = broker.new_connection()
-    assert Administration in _FORWARDED_CONTRACTS
-    for contract in _FORWARDED_CONTRACTS:
+    assert Administration in CONTRACTS
+    for contract in CONTRACTS:
         assert broker.offers(contract)
         assert isinstance(connection, contract)
-        assert contract.of(connection) is connection  # so the methods of a subclass are called
-        for name, method in vars(contract).items():
-            if inspect.isfunction(method):
-                assert parameters(getattr(PostgresConnection, name)) == parameters(method), name
+        part = contract.of(connection)
+        assert contract in type(part).__mro__  # so it has each method, and the type checkers compare the parameters
+        assert contract.of(connection) is contract.if_offered(connection) is contract.of(part) is part
 
 
-def test_a_contract_is_not_offered_in_part():
-    with pytest.raises(TypeError, match=r"Partial must forward Administration\.peek_delivers"):
-        forwards_contracts([Administration])(type("Partial", (), {}))
+def is_check_of_a_part(node):
+    is_check = isinstance(node, ast.Call) and ast.unparse(node.func) == "isinstance"
+    return is_check and ast.unparse(node.args[1]) in {contract.__name__ for contract in CONTRACTS}
+
+
+def test_the_core_calls_no_method_of_a_part_on_a_connection():
+    """After `isinstance`, the type checkers would accept such a call, and it would work on every other broker."""
+    calls = []
+    for path in Path(streamfw.__file__).parent.rglob("*.py"):
+        text = path.read_text()
+        if not any(f", {contract.__name__})" in text for contract in CONTRACTS):
+            continue
+        nodes = list(ast.walk(ast.parse(text)))
+        checked = {(ast.unparse(node.args[0]), ast.unparse(node.args[1])) for node in nodes if is_check_of_a_part(node)}
+        methods = {contract.__name__: vars(contract) for contract in CONTRACTS}
+        forbidden = {f"{connection}.{method}" for connection, contract in checked for method in methods[contract]}
+        calls += [
+            f"{path.name}:{node.lineno}"
+            for node in nodes
+            if isinstance(node, ast.Attribute) and ast.unparse(node) in forbidden
+        ]
+    assert calls == []
 
 
 PLAIN_APP = """

@@ -15,6 +15,7 @@ from streamfw.cli import status
 from streamfw.cli.brokers import Place
 from streamfw.cli.output import CommandError
 from streamfw.contracts.limits import RateStore
+from streamfw.contracts.optional import HasParts
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import Unsupported
@@ -42,6 +43,37 @@ def test_implementing_is_offering(bases):
     assert broker.offers(MarkStore)
     assert not broker.offers(ScheduleStore)
     assert MarkStore.of(broker.new_connection()).marks() == "marks"
+
+
+class WithPart(HasParts, Plain):
+    _part_names = {MarkStore: "inbox"}
+    inbox = WithMarks()
+
+
+class Wrapper:
+    def __init__(self, connection):
+        self._connection = connection
+
+    def __getattr__(self, name):
+        return getattr(self._connection, name)
+
+
+def test_a_part_offers_its_contract_for_the_connection():
+    broker = PlainBroker("plain://")
+    broker.connection_type = type("Derived", (WithPart,), {})
+    connection = broker.new_connection()
+    assert broker.offers(MarkStore) and isinstance(connection, MarkStore)
+    assert MarkStore.of(connection) is MarkStore.if_offered(connection) is WithPart.inbox
+    assert MarkStore.of(Wrapper(connection)) is WithPart.inbox
+    assert not broker.offers(ScheduleStore) and ScheduleStore.if_offered(connection) is None
+    with pytest.raises(Unsupported, match="Derived does not implement"):
+        ScheduleStore.of(connection)
+
+
+def test_only_of_accepts_an_object_that_just_has_the_methods():
+    wrapper = Wrapper(WithMarks())
+    assert MarkStore.of(wrapper) is wrapper
+    assert MarkStore.if_offered(wrapper) is None
 
 
 @pytest.mark.parametrize("bases", [(Plain, MarkStore), (MarkStore, Plain)])

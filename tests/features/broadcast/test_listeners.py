@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from streamfw import App, Broadcast, Message, subscriber
+from streamfw.administration import Administration
 from streamfw.engine.listening import feed, hub
 from streamfw.engine.listening.buffer import ListenerBuffer
 from streamfw.errors import MessagesMissed
@@ -106,7 +107,7 @@ def test_the_limits_of_the_manual():
 @on_databases
 async def test_a_publisher_removes_only_abandoned_groups_of_broadcasts(local_url, monkeypatch):
     async def names():
-        return [one.name for one in await app.connection().queues() if one.group]
+        return [one.name for one in await Administration.of(app.connection()).queues() if one.group]
 
     async def is_swept():
         return PRICES not in await names()

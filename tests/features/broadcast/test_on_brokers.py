@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from streamfw import App, Broadcast, Message, subscriber
-from streamfw.administration import pausing
+from streamfw.administration import Administration, pausing
 from streamfw.administration.depths import Place, read_depths
 from streamfw.brokerkit.sql import connection as sql_connection
 from streamfw.engine.listening import hub
@@ -52,7 +52,7 @@ async def take(listener, count=1):
 
 
 async def stored(app, name):
-    return [queue.waiting for queue in await app.connection().queues() if queue.name == name]
+    return [queue.waiting for queue in await Administration.of(app.connection()).queues() if queue.name == name]
 
 
 @pytest.mark.cases("slow", cell_name=["postgres_advisory", "postgres_rowlock"])
@@ -310,7 +310,9 @@ async def test_a_relay_of_an_earlier_release_passes_broadcasts_on(new_app, name,
         finally:
             relay.terminate()
             await relay.wait()
-        assert not any(queue.waiting or queue.delayed for queue in await app.connection("db").queues())
+        assert not any(
+            queue.waiting or queue.delayed for queue in await Administration.of(app.connection("db")).queues()
+        )
 
 
 @pytest.mark.kafka

@@ -27,6 +27,7 @@ from streamfw import (
     Switch,
     subscriber,
 )
+from streamfw.administration import Administration
 from streamfw.asyncapi import document_of
 from streamfw.broker import Connection
 from streamfw.cli.output import CommandError
@@ -244,7 +245,7 @@ async def test_listeners_share_one_source_although_the_first_is_cancelled(tmp_pa
             async with asyncio.timeout(0), app.listen("prices", int):
                 pass
         async with app.listen("prices", int), app.listen("prices", int, key="tea"):
-            assert [queue.name for queue in await app.connection().queues()] == [PRICES]
+            assert [queue.name for queue in await Administration.of(app.connection()).queues()] == [PRICES]
 
 
 async def test_a_number_is_a_key_as_in_a_publish():
@@ -316,7 +317,7 @@ async def test_the_commands(tmp_path):
     assert "each listening process at most once" in " ".join(run("check", "shop:app").split())
     run("publish", PRICES, "1", "--broker", url)
     async with App(broker=url).running() as app:
-        assert not await app.connection().queues()
+        assert not await Administration.of(app.connection()).queues()
         async with app.listen("prices", int) as prices:
             await asyncio.to_thread(run, "publish", PRICES, "2", "--broker", url)
             assert await anext(prices) == 2

@@ -9,6 +9,7 @@ import pytest
 
 from streamfw import App, Shared, subscriber
 from streamfw.administration import pausing
+from streamfw.contracts.store.pauses import PauseStore
 from streamfw.errors import BrokerUnavailable
 from streamfw.observe.http.server import SingleProcess, serving
 from streamfw_postgres import Log, PostgresBroker
@@ -133,7 +134,7 @@ async def test_a_mistake_pauses_nothing(shop, tmp_path):
         ):
             code, said, error = await shop.run("pause", *words)
             assert (code, said, advice in error) == (1, "", True), error
-        assert not await app.connection().pauses()
+        assert not await PauseStore.of(app.connection()).pauses()
 
 
 async def test_the_buttons_act_on_processes_that_the_dashboard_does_not_know(shop, tmp_path):

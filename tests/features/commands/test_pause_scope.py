@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, subscriber
-from streamfw.contracts.store.pauses import GroupPause
+from streamfw.administration import Administration
+from streamfw.contracts.store.pauses import GroupPause, PauseStore
 from tests.core.kept_broker import runner
 from tests.features.dashboard.kit import visiting
 from tests.features.rows.leased_kit import table_in
@@ -64,7 +65,7 @@ async def test_a_command_changes_only_its_group(db, resume, option, monkeypatch)
         async with new_app().running() as app:  # it reads the pauses before it starts
             assert paused_in(app) == expected
             if db.name == "postgres":  # there, the server also stops the claims
-                queues = await app.connection().queues([])
+                queues = await Administration.of(app.connection()).queues([])
                 assert {(queue.name, queue.group) for queue in queues if queue.paused} == expected
 
     await assert_paused(set())
@@ -88,10 +89,10 @@ async def test_a_store_keeps_the_pauses_of_brokers_apart(db, resume):
     async with db.running(handler_of(*CHOSEN)) as app:
         store = app.connection()
         for pause in (GroupPause(*CHOSEN), first, *others):
-            await store.add_pause(pause)
-        await store.remove_pause(first)
+            await PauseStore.of(store).add_pause(pause)
+        await PauseStore.of(store).remove_pause(first)
         await run(*resume.split(), "orders", "--broker", db.url)
-        assert set(await store.pauses()) == others
+        assert set(await PauseStore.of(store).pauses()) == others
 
 
 @pytest.mark.parametrize("db", ["sqlite"], indirect=True)
@@ -100,7 +101,7 @@ async def test_a_button_resumes_only_its_group_in_a_running_app(db):
     others = [handler_of(*each) for each in OTHERS]
     async with db.running(*others, handler_of(*CHOSEN)) as app, visiting(app) as visitor:
         for each in groups:
-            await app.connection().add_pause(GroupPause(*each))
+            await PauseStore.of(app.connection()).add_pause(GroupPause(*each))
         await eventually(lambda: paused_in(app) == groups)
 
         await visitor.sign_in()
@@ -108,7 +109,7 @@ async def test_a_button_resumes_only_its_group_in_a_running_app(db):
         await eventually(lambda: CHOSEN not in paused_in(app))
         await app.resume(others[0])  # its stored pause still holds
         assert paused_in(app) == OTHERS
-        assert set(await app.connection().pauses()) == {GroupPause(*each) for each in OTHERS}
+        assert set(await PauseStore.of(app.connection()).pauses()) == {GroupPause(*each) for each in OTHERS}
 
 
 async def test_an_app_changes_only_the_given_subscriber():

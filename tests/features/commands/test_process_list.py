@@ -18,6 +18,7 @@ from streamfw import App, Backoff, __version__, subscriber
 from streamfw.administration import findings, stored_reports
 from streamfw.app import process_report
 from streamfw.cli import status as status_command
+from streamfw.contracts.store.processes import ProcessStore
 from streamfw.dashboard.process_watcher import ThisProcess
 from streamfw.engine.health import blocked_messages
 from streamfw.engine.runtime import fetcher, worker_demand
@@ -114,13 +115,13 @@ async def test_a_silent_process_is_named_and_then_forgotten(url, monkeypatch):
 async def test_a_killed_worker_and_its_queues_are_one_finding(url, monkeypatch):
     async with shop(url).running() as app:
         await until_listed(app, is_in("idle"))
-        (last,) = await app.connection().processes()
+        (last,) = await ProcessStore.of(app.connection()).processes()
         killed = app.snapshot().run_id
     monkeypatch.setattr(
         stored_reports.StoredReport, "is_silent", property(lambda one: one.report.activity.run_id == killed)
     )
     async with app.running(subscribe=False):
-        await app.connection().note_process(killed, last.report)
+        await ProcessStore.of(app.connection()).note_process(killed, last.report)
         await app.publish_many("orders", [1, 2])
 
     out = await status(shop(url))
@@ -221,7 +222,7 @@ async def test_the_row_has_no_password_and_nothing_of_another_brokers_messages(u
     async with shop(brokers={"default": url if is_local else "memory://", "db": url}, store="db").running() as app:
         await app.publish("orders", -1, key="alice", message_id="order-one")
         await until_listed(app, is_in("retrying"), "db")
-        (stored,) = await app.connection("db").processes()
+        (stored,) = await ProcessStore.of(app.connection("db")).processes()
     text = zlib.decompress(stored.report).decode()
     assert "hunter2" not in text
     assert [word in text for word in ("alice", "order-one", "card 4711")] == [is_local] * 3
@@ -233,7 +234,7 @@ async def test_one_setting_turns_it_off(url, monkeypatch):
         monkeypatch.delenv("STREAMFW_LIST_PROCESS")
         async with shop(url).running() as app:
             await until_listed(app, lambda listed: listed and listed[0].report.activity.uptime > 0.3)
-            assert len(await app.connection().processes()) == 1
+            assert len(await ProcessStore.of(app.connection()).processes()) == 1
 
 
 @pytest.mark.parametrize("kind", ["postgres"])

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, Publisher, subscriber
+from streamfw.administration import Administration
 from streamfw.jobs import Jobs
 from tests.core.kept_broker import runner
 from tests.features.dashboard.kit import letters_of
@@ -55,7 +56,7 @@ async def test_peek_and_forget_reach_the_store(run, own_redis, tmp_path):
         said = await run(make, "forget", "orders", "--yes")
         assert "2 jobs cancelled" in said and "2 messages deleted" in said
         assert [(await app.jobs.get(one)).state for one in ids] == ["cancelled"] * 2
-        assert sum(one.delayed for one in await app.connection("db").queues()) == 1
+        assert sum(one.delayed for one in await Administration.of(app.connection("db")).queues()) == 1
 
 
 async def test_a_command_finds_the_broker_of_another_process_or_of_a_publisher(run, tmp_path):
@@ -76,7 +77,7 @@ async def test_a_command_finds_the_broker_of_another_process_or_of_a_publisher(r
         await run(make, "publish", name, '"tea"')
     assert len(json.loads(await run(make, "peek", "orders", "--json"))) == 1
     async with make().broker("far").connect() as far:
-        assert {one.name for one in await far.queues() if one.waiting} == {"orders", "news"}
+        assert {one.name for one in await Administration.of(far).queues() if one.waiting} == {"orders", "news"}
     assert "orders for shop on sqlite" in await run(make, "resume", "orders")
 
 

@@ -5,6 +5,7 @@ import time
 import pytest
 
 from streamfw import App, Backoff, Headers, Message, subscriber
+from streamfw.administration import Retrying
 from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.memory.broker import MemoryBroker
@@ -74,13 +75,13 @@ async def test_a_retry_is_listed_and_can_be_made_due(request, kind, form, order)
         await app.publish("q", 1, key="a", headers=headers)
         await eventually(lambda: seen)
     async with App(work, broker=broker).running() as app, broker.connect() as connection:
-        (retry,) = await connection.retries(subscription)
+        (retry,) = await Retrying.of(connection).retries(subscription)
         assert (retry.body, retry.key, retry.attempt, retry.holds_key) == (b"1", "a", 2, order is not None)
         assert began + 599 < retry.due < time.time() + 601
         assert own or ("KeyError: 'tea'" in retry.error and dict(retry.headers) == seen[0][2])
         if order:
             await app.publish("q", 2, key="a", headers=headers)
-        assert await connection.retry_now(subscription, [retry.message_id, "unknown"]) == 1
+        assert await Retrying.of(connection).retry_now(subscription, [retry.message_id, "unknown"]) == 1
         await eventually(lambda: len(seen) == (3 if order else 2))
-        assert not await connection.retries(subscription)
+        assert not await Retrying.of(connection).retries(subscription)
     assert seen == [(*one, seen[0][2]) for one in [(1, 1), (1, 2), (2, 1)][: len(seen)]]

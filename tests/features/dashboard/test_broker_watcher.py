@@ -7,6 +7,7 @@ from uuid import uuid4
 import pytest
 
 from streamfw import App, every, subscriber
+from streamfw.administration import Administration
 from streamfw.memory import MemoryBroker
 from streamfw.observe.http.server import SingleProcess, serving
 from streamfw_postgres import Queue
@@ -86,7 +87,7 @@ async def test_what_postgres_adds(database, migrated):
         await visitor.sees("/schedules", "every 1 h", "in 5")
 
         await visitor.submit(page, "pause")
-        assert [one.name for one in await app.connection().queues() if one.paused] == ["orders"]
+        assert [one.name for one in await Administration.of(app.connection()).queues() if one.paused] == ["orders"]
         await app.publish("orders", "milk")
         await visitor.submit(await visitor.sees("/queue?name=orders&group=shop", "is paused"), "resume")
         await eventually(lambda: handled == ["tea", "milk"])

@@ -7,6 +7,7 @@ import asyncpg
 import pytest
 from msgspec.structs import replace
 
+from streamfw.administration import Administration
 from streamfw.util import pace
 from streamfw.util.pace import MeasurementPace
 from streamfw_postgres import PostgresBroker
@@ -92,9 +93,9 @@ async def test_estimates_agree_with_the_count_and_read_few_rows(broker, database
     await sql.close()
     assert rows_scanned(plan["Plan"]) < 2.1 * 30_200  # not once per queue, although the statistics know only one
     async with broker.connect() as connection:
-        exact = await connection.queues()
-        connection.allow_estimates()
-        estimated = await connection.queues()
+        exact = await Administration.of(connection).queues()
+        Administration.of(connection).allow_estimates()
+        estimated = await Administration.of(connection).queues()
     assert (exact[0].waiting, exact[0].delayed, exact[0].in_work) == (29_690, 10, 300)
     assert [replace(one, oldest=0) for one in estimated] == [replace(one, oldest=0) for one in exact]
     assert estimated[0].oldest // 60 - exact[0].oldest // 60 in range(10)

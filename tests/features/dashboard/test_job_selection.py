@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from streamfw import App, DeadLetter, Retry, subscriber
+from streamfw.administration import Administration, Retrying
 from streamfw.contracts.store.jobs import Record
 from streamfw.jobs import JobStore, ledger
 from streamfw.jobs.keys import key_of, report_key
@@ -102,7 +103,11 @@ async def test_a_database_finds_the_letter_of_a_job_without_listing_others(kind,
         await visitor.sign_in()
         app.mended.append(True)
         with monkeypatch.context() as patch:
-            patch.setattr(type(await app.connection().dead_letters("parts.dead")), "list", AsyncMock(return_value=[]))
+            patch.setattr(
+                type(await Administration.of(app.connection()).dead_letters("parts.dead")),
+                "list",
+                AsyncMock(return_value=[]),
+            )
             for link in (links_of(job_page, "Its dead letter")[0], links_of(listed, last)[0]):
                 assert "raise ValueError(wish)" in text_of(await visitor.get(link))
             changed = await visitor.submit(await confirmation(visitor, "retry", last), "retry-jobs")
@@ -116,8 +121,8 @@ async def test_a_retry_ends_a_pause_and_tells_of_a_missing_letter(with_app, requ
     async with workshop(store_url("sqlite", request)) as app, visiting(app if with_app else app.broker()) as visitor:
         retrying, dead = await with_states(app, "retrying", "dead")
         await has_letters(app, 1)
-        await eventually(lambda: app.connection().retries(app.build().subscribers[0].subscription, 1))
-        await (await app.connection().dead_letters("parts.dead")).purge()
+        await eventually(lambda: Retrying.of(app.connection()).retries(app.build().subscribers[0].subscription, 1))
+        await (await Administration.of(app.connection()).dead_letters("parts.dead")).purge()
         app.mended.append(True)
         await visitor.sign_in()
         changed = text_of(await visitor.submit(await confirmation(visitor, "retry", retrying, dead), "retry-jobs"))

@@ -10,6 +10,7 @@ import pytest
 
 from streamfw import App, Backoff, subscriber
 from streamfw.contracts.administration import Administration
+from streamfw.contracts.store.processes import ProcessStore
 from streamfw.engine.runtime import pump_diagnosis
 from streamfw.memory import MemoryBroker
 from streamfw.observe import message_search
@@ -151,7 +152,7 @@ async def test_a_process_without_a_port_is_reached_through_its_database(broker, 
             app.failing.clear()
             assert (await visitor.submit(page, "retry")).status_code == 200
             await eventually(lambda: app.handled == ["pay-0", "pay-1", "pay-2", "pay-3"])
-            assert len(await app.connection().processes()) == 1
+            assert len(await ProcessStore.of(app.connection()).processes()) == 1
         else:
             await visitor.submit(await visitor.get(links_of(page, "Delete…")[0]), action)
             (letter,) = await eventually(lambda: letters_of(app, f"{app.settings.name}.dead"))
@@ -161,8 +162,8 @@ async def test_a_process_without_a_port_is_reached_through_its_database(broker, 
 async def test_a_request_that_no_process_takes_is_withdrawn(tmp_path, monkeypatch):
     monkeypatch.setattr("streamfw.observe.request_rows.ANSWER_SECONDS", 0.1)
     async with App(name="shop", broker=f"sqlite:///{tmp_path}/shop.db").running() as app:
-        assert not await RequestRow("retry", "orders", "shop", "gone").ask(app.connection())
-        assert not await app.connection().processes()
+        assert not await RequestRow("retry", "orders", "shop", "gone").ask(ProcessStore.of(app.connection()))
+        assert not await ProcessStore.of(app.connection()).processes()
 
 
 async def test_the_port_shows_and_changes_nothing_without_the_token():

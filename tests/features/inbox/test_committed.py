@@ -6,6 +6,8 @@ import pytest
 from sqlalchemy.orm import Session
 
 from streamfw import App, DeadLetter, Message, subscriber
+from streamfw.administration import Administration
+from streamfw.contracts.store.marks import MarkStore
 from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.inbox import Inbox
 from streamfw.inbox.mark_ids import MarkScope
@@ -22,7 +24,7 @@ WAITING = {
 
 
 async def letters_of(app, name):
-    return await (await app.connection().dead_letters(f"{name}.dead")).list()
+    return await (await Administration.of(app.connection()).dead_letters(f"{name}.dead")).list()
 
 
 @pytest.mark.parametrize("commits", [True, False])
@@ -48,7 +50,7 @@ async def test_the_refund_waits_for_an_open_transaction_and_leaves_no_mark(kind,
         store = app.connection("db")
         mark = MarkScope("shop", "default", 600).mark_id("a", Message(name="orders", body=b"1", message_id="a"))
         async with store.transaction() as unit:
-            await store.marks().add("shop/orders", [mark], unit)
+            await MarkStore.of(store).marks().add("shop/orders", [mark], unit)
             await app.publish("orders", 1, message_id="a", headers={"streamfw-due": "1"})
             await eventually(lambda: asyncio.to_thread(lambda: refunds or site.sql(WAITING[site.name])))
             assert refunds == []

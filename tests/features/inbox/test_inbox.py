@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import pytest
 
 from streamfw import App, Backoff, Batch, Message, UnitConnection, subscriber
+from streamfw.contracts.store.marks import MarkStore
 from streamfw.inbox import Inbox
 from streamfw.inbox import inbox as inbox_module
 from streamfw.inbox.mark_ids import MarkScope
@@ -174,7 +175,7 @@ async def test_each_mark_has_the_keep_of_its_inbox(database, sql, monkeypatch):
         await eventually(pruned)
         await earlier(sql, Earlier.PRUNE, 3600, 100)
         assert await left() == ["1", "2"]
-        assert await short.connection("db").prune_inbox(3600) == 2, "the operator decides"
+        assert await short.connection("db").mark_store.prune_inbox(3600) == 2, "the operator decides"
 
 
 @modes
@@ -225,7 +226,7 @@ def record(body, timestamp, kind=Positioned):
 
 async def test_records_of_one_position_and_their_copies(store):
     async with store.connect() as connection:
-        marks = connection.marks()
+        marks = MarkStore.of(connection).marks()
         three = [record(b"a", 1), record(b"b", 1), record(b"a", 2)]
         assert await marks.add("c", three) == three
         assert not await marks.add("c", [*three, record(b"a", 3, Message)])
@@ -235,7 +236,7 @@ async def test_records_of_one_position_and_their_copies(store):
 @pytest.mark.usefixtures("migrated")
 async def test_an_earlier_mark_does_not_count_for_a_later_record(database):
     async with kit(database) as opened:
-        marks, now = opened.connection.marks(), time.time()
+        marks, now = MarkStore.of(opened.connection).marks(), time.time()
         await opened.connection.require(INBOX)
         await opened.sql.execute("insert into streamfw.inbox values ('c', 't-0-0', now() - interval '1 hour')")
         before, later, wrong_clock = (record(b"a", now + hours * 3600) for hours in (-2, 0, 9))

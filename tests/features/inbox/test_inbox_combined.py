@@ -7,7 +7,10 @@ from typing import Annotated, Any
 import pytest
 
 from streamfw import App, Backoff, Router, UnitConnection, subscriber
+from streamfw.administration import Administration
 from streamfw.cli.check import _show_all_guarantees
+from streamfw.contracts.store.marks import MarkStore
+from streamfw.contracts.store.tracked import TrackedStore
 from streamfw.inbox import Inbox
 from streamfw.memory import MemoryBroker
 from streamfw.outbox import Outbox, Tracked
@@ -74,7 +77,7 @@ async def test_a_publish_in_memory_is_rolled_back():
     async with App(handle, broker="memory://").running() as app:
         await app.publish_many("orders", [1, 2])
         await acked(app, 1)
-        assert [one.waiting for one in await app.connection().queues() if one.name == "sold"] == [1]
+        assert [one.waiting for one in await Administration.of(app.connection()).queues() if one.name == "sold"] == [1]
 
 
 async def test_a_publish_in_a_memory_transaction_is_answered_at_once():
@@ -89,7 +92,7 @@ async def test_a_publish_in_a_memory_transaction_is_answered_at_once():
         await app.publish_unique("sold", 0, "a")
         await app.publish("orders", 1)
         await acked(app, 1)
-        assert [one.waiting for one in await app.connection().queues() if one.name == "sold"] == [2]
+        assert [one.waiting for one in await Administration.of(app.connection()).queues() if one.name == "sold"] == [2]
     assert answers == ["kept", "new", "kept", "TooLarge"]
 
 
@@ -100,7 +103,7 @@ async def test_a_claim_is_renewed_during_a_drain():
     async def handle(order: int) -> None:
         began.set()
         await eventually(lambda: inbox.stopping)
-        (mark,) = db._store.marks.values()
+        (mark,) = MarkStore.of(db._store).marks.values()
         until = mark.claimed_until
         renewed.append(await eventually(lambda: mark.claimed_until > until + 0.1))
 
@@ -137,7 +140,7 @@ async def test_a_duplicate_ends_its_tracking():
         for count in (1, 2):
             await app.publish("orders", 1, message_id="same")
             await acked(app, count)
-            await eventually(lambda: not db._store.tracked)
+            await eventually(lambda: not TrackedStore.of(db._store).tracked)
 
 
 @pytest.mark.parametrize("same", [True, False])

@@ -3,6 +3,7 @@
 import pytest
 
 from streamfw import App, Backoff, Batch, subscriber
+from streamfw.administration import Administration
 from streamfw.inbox import Inbox
 from streamfw.inbox.mark_ids import MarkScope
 from streamfw.message.delivery import Delivery
@@ -67,7 +68,7 @@ async def test_retries_and_requeued_letters_keep_their_names(kind, request):
         await send(app, source, failures, prefix)
         await counted(app, "acked", 1)
         await counted(app, "dead", 2)
-        letters = await app.connection().dead_letters(f"{source.name}.dead")
+        letters = await Administration.of(app.connection()).dead_letters(f"{source.name}.dead")
 
         async def both_are_stored():  # they are counted before that
             return len(await letters.list()) == 2

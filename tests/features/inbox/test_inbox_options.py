@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 from streamfw import App, Batch, Router, subscriber
+from streamfw.contracts.store.marks import MarkStore
 from streamfw.inbox import Inbox
 from streamfw.inbox.mark_ids import MarkScope
 from streamfw.message import Message
@@ -93,7 +94,7 @@ async def test_each_claim_is_renewed_for_its_lease_as_long_as_its_handler_runs()
 
     ids = [MarkScope("shop", "default", 0).mark_id(one, Message(name="orders", body=b"1")) for one in "ab"]
     async with TestApp(App(ship, name="shop")) as tb:
-        marks = tb.app.connection().marks()
+        marks = MarkStore.of(tb.app.connection()).marks()
         for message_id in "ab":
             await tb.publish("orders", 1, message_id=message_id)
         for seconds in (1, 500, 500):

@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from streamfw import Ack, App, Backoff, Batch, DeadLetter, Drop, Message, Outgoing, PublishError, Retry, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Connection
-from streamfw.contracts.store.marks import Marks
+from streamfw.contracts.store.marks import Marks, MarkStore
 from streamfw.errors import BrokerRefused, BrokerUnavailable, Unavailable
 from streamfw.inbox import Inbox, InboxMode
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
@@ -145,7 +146,7 @@ async def test_a_claim_of_another_process_defers_the_message() -> None:
 
     app = App(handle, name="shop", brokers={"default": events, "db": db}, middleware=[Inbox("db", "claim")])
     async with app.running():
-        marks = app.connection("db").marks()
+        marks = MarkStore.of(app.connection("db")).marks()
         began = time.monotonic()
         assert not await marks.claim("shop/orders", ["1"], "another", 0.2)
         await app.publish("orders", 1, message_id="1")
@@ -299,7 +300,7 @@ async def test_what_the_target_can_never_take_is_put_aside() -> None:
         await app.publish("orders", "much too long")
         await app.publish("orders", "short")
         await eventually(lambda: seen == [(b'"short"', "k", "acme")])
-        (letter,) = await (await app.connection("db").dead_letters("outbox.events.dead")).list()
+        (letter,) = await (await Administration.of(app.connection("db")).dead_letters("outbox.events.dead")).list()
         assert (letter.headers.get("streamfw-error") or "").startswith("TooLarge: the body is too large")
 
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, Backoff, DeadLetter, Drop, Message, subscriber
+from streamfw.administration import Administration
 from streamfw.contracts.store.jobs import Record
 from streamfw.jobs import Finished, JobFailed, Jobs, JobStore, Progress
 from streamfw.jobs.schedules import every
@@ -67,7 +68,7 @@ async def test_the_records_of_a_set_last_as_long_as_its_final_message(url, failu
     mended.set()
     async with merging(3600).running() as app:
         if failure != "retrying":
-            assert await (await app.connection().dead_letters("merge.dead")).requeue() == 2
+            assert await (await Administration.of(app.connection()).dead_letters("merge.dead")).requeue() == 2
         await eventually(lambda: sorted(sums) == [0, 3])
         keys = [id + end for id in sets for end in ("", ".0", ".1", ".then")]
         await eventually(lambda: gone(JobStore.of(app.connection()).jobs(), *keys))
@@ -89,7 +90,7 @@ async def test_a_set_whose_final_message_will_not_come_back_is_removed(url):
     async with App(page, merge, name="default", broker=url, components=[jobs]).running() as app:
         connection, id = app.connection(), await jobs.publish_all("pages", [1, 2], then="merge")
         assert await jobs.cancel(id)
-        letters = await connection.dead_letters("merge.dead")
+        letters = await Administration.of(connection).dead_letters("merge.dead")
         (letter,) = await eventually(letters.list)
         of_another_group = SimpleNamespace(message_id=letter.message_id, headers={ORIGIN_GROUP: "other"})
         await release_purged(connection, [of_another_group])

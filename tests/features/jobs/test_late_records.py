@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, subscriber
+from streamfw.administration import Administration
 from streamfw.discarding import discard, purge
 from streamfw.jobs import Jobs
 from streamfw.jobs.sender import JobSender
@@ -97,7 +98,7 @@ async def test_a_handler_cancels_the_job_after_its_commit(shop):
 async def test_a_dead_letter_ends_the_job_and_its_requeue_runs(shop):
     await shop.remove_during(shop.app.publish("q", 1, message_id="id"), discard, "id", dead_letter=True)
     assert await shop.has_state("id", "dead")
-    letters = await shop.app.connection().dead_letters("q.dead")
+    letters = await Administration.of(shop.app.connection()).dead_letters("q.dead")
     await letters.requeue()
     await shop.app.resume(shop.work)
     await eventually(lambda: shop.has_state("id", "done"))

@@ -13,8 +13,12 @@ from datetime import timedelta
 import pytest
 
 from streamfw import App, Batch, DeadLetter, Limit, Message, Retry, subscriber
+from streamfw.administration import Administration
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.brokerkit.sql.jobs import SqlRecords
+from streamfw.contracts.store.jobs import JobStore
+from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.contracts.store.tracked import TrackedStore
 from streamfw.errors import BrokerUnavailable, DecodeError, Duplicate, NotRunning, OutcomeUnknown, PartialFailure
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
@@ -73,7 +77,7 @@ async def test_the_life_of_a_job():
             await jobs.result(one, int)
         assert not await jobs.cancel(one)
         await tb.advance(86400)
-        await eventually(lambda: not tb.app.connection().jobs()._rows, message="pruned without a command")
+        await eventually(lambda: not JobStore.of(tb.app.connection()).jobs()._rows, message="pruned without a command")
 
 
 async def test_an_unknown_id_is_no_waiting_job(url):
@@ -148,7 +152,7 @@ async def test_a_stored_cancellation_ends_a_handler_in_a_drain(url, reaction, mo
         await running
         job = await jobs.get(one)
         assert (job.state, job.attempt, job.progress, calls) == ("cancelled", 1, 0.5, [1])
-        assert not await web.connection().has_unfinished("q")
+        assert not await ScheduleStore.of(web.connection()).has_unfinished("q")
 
 
 @pytest.mark.parametrize("reason", ["the app stops", "its timeout is over"])
@@ -277,7 +281,9 @@ async def test_a_repeated_delivery_gets_the_same_end():
             await asyncio.gather(*[tb.app.publish("q", number, message_id=f"id{number}") for _ in range(3)])
             await tb.advance(1)
         assert (calls, await jobs.result("id0", int)) == ([0, 1], 1)
-        assert len(await (await tb.app.connection().dead_letters("q.dead")).list()) == 3, "none is dropped"
+        assert len(await (await Administration.of(tb.app.connection()).dead_letters("q.dead")).list()) == 3, (
+            "none is dropped"
+        )
 
 
 @pytest.mark.parametrize(
@@ -432,7 +438,7 @@ async def test_a_tracked_copy_of_a_done_job_is_acknowledged():
             await app.publish("q", 1, message_id="same")
             await eventually(lambda count=count: pumps_of(app)[0].counters.acked == count)
     async with app.running():
-        assert (await app.connection().tracked().waiting())[0] == 0
+        assert (await TrackedStore.of(app.connection()).tracked().waiting())[0] == 0
 
 
 async def test_one_group_has_the_records():
@@ -614,7 +620,7 @@ async def test_a_requeue_does_not_run_a_cancelled_job():
         await tb.advance(2)
         await app.resume("work")
         await tb.settle()
-        assert await (await app.connection().dead_letters("q.dead")).requeue() == 1
+        assert await (await Administration.of(app.connection()).dead_letters("q.dead")).requeue() == 1
         await tb.settle()
         assert ((await jobs.get(id)).state, seen) == ("cancelled", [])
 

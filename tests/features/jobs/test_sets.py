@@ -9,8 +9,9 @@ import pydantic
 import pytest
 
 from streamfw import App, subscriber
+from streamfw.administration import Administration
 from streamfw.codec import MsgpackCodec
-from streamfw.contracts.store.jobs import Records
+from streamfw.contracts.store.jobs import JobStore, Records
 from streamfw.errors import Rejected, Unsupported
 from streamfw.jobs import Finished, Jobs, Ledger
 from streamfw.memory.jobs import MemoryRecords
@@ -53,7 +54,7 @@ async def test_a_dead_member_does_not_hang_its_set_and_a_requeue_sends_no_second
         parts = await jobs.publish_all("pages", [1, 0, 1], then="merge", value=DOCUMENT)
         await tb.settle()
         assert merged == [Finished(DOCUMENT, [f"{parts}.0", f"{parts}.2"], [f"{parts}.1"], parts)]
-        assert await (await app.connection().dead_letters("pages.dead")).requeue() == 1
+        assert await (await Administration.of(app.connection()).dead_letters("pages.dead")).requeue() == 1
         await app.forward([tb.published("merge")[0].message])  # as a relay may do
         await tb.settle()
         assert (len(merged), await jobs.result(parts, str)) == (1, "tea")
@@ -172,7 +173,7 @@ async def test_a_member_of_a_large_set_costs_no_more(tmp_path):
     jobs, costs = Jobs("pages"), []
     app = App(broker=f"sqlite:///{tmp_path}/q.db?synchronous=normal", components=[jobs])
     async with app.running():
-        database, records = app.connection().database, app.connection().jobs()
+        database, records = app.connection().database, JobStore.of(app.connection()).jobs()
         for size in (100, 10_000):
             parts = await jobs.publish_all("pages", range(size), then="merge")
             await database.write(
@@ -214,7 +215,7 @@ async def test_a_key_that_is_free_again_meets_no_old_record(url, tmp_path):
     """The record of a cancelled member outlasts its set."""
     app, jobs, merged = pipeline(broker=url.format(tmp_path))
     async with app.running():
-        records = app.connection().jobs()
+        records = JobStore.of(app.connection()).jobs()
         old = await jobs.publish_all("pages", [1], then="merge", value=DOCUMENT, unique_key="tea", delay=3600)
         assert (await jobs.get(old)).members == {"waiting": 1}
         await records.cancel(f"{old}.0")

@@ -7,7 +7,9 @@ from datetime import datetime
 import pytest
 
 from streamfw import App, Backoff, Message, Retry, cron, every, subscriber
+from streamfw.administration import Administration
 from streamfw.component import Component
+from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.jobs.schedules import Cron
 from streamfw.jobs.schedules.scheduler import Scheduler
 from streamfw.memory.broker import MemoryBroker
@@ -45,14 +47,16 @@ def clock(monkeypatch):
 
 async def fired(app, moment):
     async def reached():
-        return await app.connection().fired(app.snapshot().subscribers[0].subscription.name, 0) == moment
+        return (
+            await ScheduleStore.of(app.connection()).fired(app.snapshot().subscribers[0].subscription.name, 0) == moment
+        )
 
     await eventually(reached)
 
 
 async def unfinished(app):
     """Return how many firings are due or running, and how many are delayed."""
-    queues = await app.connection().queues()
+    queues = await Administration.of(app.connection()).queues()
     return sum(queue.waiting + queue.in_work for queue in queues), sum(queue.delayed for queue in queues)
 
 
@@ -68,10 +72,10 @@ def daily(seen, expression, **options):
 async def test_a_schedule_that_another_replica_is_creating(database):
     sql = await database.connect()
     async with PostgresBroker(database.dsn, auto_migrate=True).connect() as connection:
-        await connection.fired("other", 0)
+        await ScheduleStore.of(connection).fired("other", 0)
         async with sql.transaction():
             await sql.execute("insert into streamfw.schedule (name, fired) values ('new', 5)")
-            asking = asyncio.create_task(connection.fired("new", time.time()))
+            asking = asyncio.create_task(ScheduleStore.of(connection).fired("new", time.time()))
             await eventually(lambda: blocks_a_session(sql))
         assert await asking == 5
     await sql.close()
@@ -117,7 +121,7 @@ async def test_a_renamed_function_fires_once_and_another_app_by_itself(broker, c
     ):
         clock[0] += DAY
         await eventually(lambda: seen and others)
-        names = {one.name for one in await old.connection().queues() if one.group}
+        names = {one.name for one in await Administration.of(old.connection()).queues() if one.group}
     assert names == {"schedule.shop.report", "schedule.blog.report"}
     assert (len(seen), len(others)) == (1, 1)
 

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from streamfw import App, Backoff, DeadLetter, subscriber
+from streamfw.contracts.store.jobs import JobStore
 from streamfw.errors import BrokerClosed, BrokerUnavailable, NotRunning
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Finished, Jobs, Progress, UnknownJob, waiters
@@ -152,7 +153,7 @@ async def test_the_timeout_holds_for_a_job_that_changes():
         id = await app.publish("q", 1)
         changes = jobs.watch(id, timeout=0)
         await anext(changes)
-        await eventually(lambda: app.connection().jobs().read([report_key(id)]))
+        await eventually(lambda: JobStore.of(app.connection()).jobs().read([report_key(id)]))
         with pytest.raises(TimeoutError, match="within 0 s: it is running"):
             await anext(changes)
         await jobs.cancel(id)

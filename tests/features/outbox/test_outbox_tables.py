@@ -5,6 +5,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from streamfw import App
+from streamfw.contracts.store.relays import RelayStore
+from streamfw.contracts.store.tracked import TrackedStore
 from streamfw.errors import BrokerRefused
 from streamfw.message import Headers
 from tests.features.outbox.rig import COMMON, SHOP, outgoing, queue
@@ -20,7 +22,7 @@ def contents(messages):
 @on_databases
 async def test_addresses_and_held_rows(local_url):
     async with App(broker=local_url).running() as app:
-        relays = app.connection().relays()
+        relays = RelayStore.of(app.connection()).relays()
         addresses = relays.addresses()
         await relays.announce(COMMON, SHOP, 600)
         await addresses.note(COMMON, "web", "kafka://a,b")
@@ -41,7 +43,7 @@ async def test_addresses_and_held_rows(local_url):
 @on_databases
 async def test_tracked_messages_return_whole_and_the_oldest_first(local_url):
     async with App(broker=local_url).running() as app:
-        tracked = app.connection().tracked()
+        tracked = TrackedStore.of(app.connection()).tracked()
         messages = [outgoing(text, headers=HEADERS) for text in ("a-1", "aj2", "ak3")]
         for place, message in enumerate(messages, 1):
             await tracked.add("default", [message], -60 * place)
@@ -54,7 +56,7 @@ async def test_tracked_messages_return_whole_and_the_oldest_first(local_url):
 @pytest.mark.parametrize("local_url", ["postgres"], indirect=True)
 async def test_text_that_postgres_cannot_hold_is_refused_before_any_statement(local_url):
     async with App(broker=local_url).running() as app:
-        tracked = app.connection().tracked()
+        tracked = TrackedStore.of(app.connection()).tracked()
         for field, value in ("message_id", "\0"), ("key", "\0"), ("headers", Headers.of((("\ud800", b""),))):
             wrong = outgoing("ak2")
             setattr(wrong, field, value)

@@ -11,6 +11,7 @@ import pytest
 from streamfw import App, Backoff, Batch, DeadLetter, Message, Outgoing, PublishError, Retry, subscriber
 from streamfw.broker import Connection
 from streamfw.cli.guarantees import notable_guarantees
+from streamfw.contracts.store.tracked import TrackedStore
 from streamfw.errors import BrokerUnavailable, Unavailable
 from streamfw.inbox import Inbox
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
@@ -44,7 +45,7 @@ class ForgetfulConnection(MemoryConnection):
 
 
 async def waiting(app: App) -> int:
-    return (await app.connection("db").tracked().waiting())[0]
+    return (await TrackedStore.of(app.connection("db")).tracked().waiting())[0]
 
 
 async def test_a_message_that_the_broker_has_lost_comes_again() -> None:

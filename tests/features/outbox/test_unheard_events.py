@@ -10,6 +10,7 @@ from typing import Annotated
 import pytest
 
 from streamfw import App, Publisher, subscriber
+from streamfw.administration import Administration
 from streamfw.errors import Unroutable
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Jobs
@@ -90,7 +91,7 @@ async def test_the_relay_discards_the_event_and_goes_on_with_its_key(rabbit, tmp
         await eventually(lambda: handled)
 
         async def is_empty():
-            return not any(one.waiting for one in await app.connection("db").queues())
+            return not any(one.waiting for one in await Administration.of(app.connection("db")).queues())
 
         await eventually(is_empty)
         assert app.build().publish_paths["default"].transmitter.refused == 0

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from streamfw import DeadLetter, Message, QueueTable, subscriber
+from streamfw.administration import Administration, Retrying
 from streamfw.broker import Subscription
 from streamfw.errors import NotPutBack, Unsupported
 from tests.features.commands.cli_kit import commands_on
@@ -97,7 +98,7 @@ async def test_commands_with_configured_routes(db, run, tmp_path):
 
 async def test_a_table_that_cannot_be_read_has_no_numbers_and_the_log_says_why(db, caplog):
     async with db.broker(routes={"t": QueueTable("job", id="absent")}).connect() as connection:
-        assert [(one.name, one.waiting) for one in await connection.queues()] == [("t", None)]
+        assert [(one.name, one.waiting) for one in await Administration.of(connection).queues()] == [("t", None)]
     assert "no such column" in caplog.text
 
 
@@ -126,9 +127,9 @@ async def test_a_copied_letter_goes_back_to_its_table_as_it_was(db, roles):
     async with db.broker().connect() as connection:
         await (await connection.open(Subscription("t", "shop"))).close()  # from before the service had its table
         with pytest.raises(NotPutBack, match=r"0 of 2.*not known here: give --app"):
-            await (await connection.dead_letters("t.dead")).requeue()
+            await (await Administration.of(connection).dead_letters("t.dead")).requeue()
     async with db.broker(routes={"t": table}).connect() as connection:
-        assert await (await connection.dead_letters("t.dead")).requeue() == 2
+        assert await (await Administration.of(connection).dead_letters("t.dead")).requeue() == 2
     assert await db.sql("select * from t order by id") == before
     assert await db.count(db.messages) == 0
 
@@ -141,7 +142,7 @@ async def test_a_letter_stays_if_its_row_is_refused(db):
     await failed_once(db, bare(), 3)
     await db.sql("alter table t drop column n", "insert into t (id) values (2)")
     async with db.broker(routes={"t": bare()}).connect() as connection:
-        letters = await connection.dead_letters("t.dead")
+        letters = await Administration.of(connection).dead_letters("t.dead")
         with pytest.raises(NotPutBack, match=r"1 of 3.*no column 'n'.*refuses them: .*(uplicate|UNIQUE)"):
             await letters.requeue()
         assert [one.message_id for one in await letters.list()] == ["t:1", "t:2"]
@@ -155,7 +156,7 @@ async def test_a_letter_that_a_trigger_refuses_stays_alone(db):
     await db.refuse_inserts()
     async with db.broker(routes={"job": table}).connect() as connection:
         with pytest.raises(NotPutBack, match="3 of 4"):
-            await (await connection.dead_letters("job.dead")).requeue()
+            await (await Administration.of(connection).dead_letters("job.dead")).requeue()
     assert await db.column("select n from job order by n") == [1, 2, 4]
 
 
@@ -166,10 +167,10 @@ async def test_what_the_services_own_statement_has_done_is_not_undone(db):
     routes = {"a": jobs(dead=None, **own), "b": jobs(**own), "c": jobs(where="n > 0")}
     async with db.broker(routes=routes).connect() as connection:
         with pytest.raises(Unsupported, match="only the statement on_dead="):
-            await (await connection.dead_letters("a.dead")).list()
+            await (await Administration.of(connection).dead_letters("a.dead")).list()
         with pytest.raises(NotPutBack, match="would still not be claimed"):
-            await (await connection.dead_letters("b.dead")).requeue()
-        assert not await (await connection.dead_letters("c.dead")).list()
+            await (await Administration.of(connection).dead_letters("b.dead")).requeue()
+        assert not await (await Administration.of(connection).dead_letters("c.dead")).list()
     assert await db.count("job where dead_at is not null") == 1
 
 
@@ -178,7 +179,11 @@ async def test_rows_behind_a_delayed_row_of_their_key_count_as_delayed(db):
     await db.sql(f"update job set run_at = {db.at(3600)} where n = 1")
     async with db.running(handler_of(jobs(), ordered_by="key")) as app:
         await db.finished(1)
-        assert [(one.waiting, one.delayed) for one in await app.connection().queues() if one.name == "job"] == [(0, 2)]
+        assert [
+            (one.waiting, one.delayed)
+            for one in await Administration.of(app.connection()).queues()
+            if one.name == "job"
+        ] == [(0, 2)]
 
 
 @pytest.mark.parametrize(
@@ -194,7 +199,7 @@ async def test_a_requeued_row_has_no_deadline(db, kind, roles):
 
     async with db.running(handle) as app:
         await app.publish("t", 1, headers={"streamfw-due": "1000", "streamfw-expires": "60", "tenant": "é\\"})
-        letters = await app.connection().dead_letters("t.dead")
+        letters = await Administration.of(app.connection()).dead_letters("t.dead")
         await eventually(letters.list)
         assert not seen
         assert await letters.requeue() == 1
@@ -211,12 +216,12 @@ async def test_what_a_group_has_left_in_the_standard_table(db):
         await connection.create_group(Subscription("job", "shop", dead_letter="job.dead"), [])
         await app.publish("job", 1)
         await app.publish("job.dead", 2)
-        found = {(one.name, one.group): one for one in await connection.queues([moved])}
+        found = {(one.name, one.group): one for one in await Administration.of(connection).queues([moved])}
         assert found["job", "shop"].waiting == 0
         assert found["job", "shop (standard table)"].waiting == 1
         assert found["job.dead", ""].waiting == 2
         assert found["job.dead", ""].oldest >= 3500
-        assert await connection.withdraw("job", "shop (standard table)") == 1
+        assert await Administration.of(connection).withdraw("job", "shop (standard table)") == 1
 
 
 @pytest.mark.parametrize("id", ["id", ("customer", "id")], ids=str)
@@ -225,7 +230,7 @@ async def test_dead_rows_are_read_in_pages_in_the_order_of_their_list(db, id):
     await db.sql(f"update job set dead_at = {db.at(-5)} where n > 1")
     await db.sql(f"update job set dead_at = {db.at(-9)} where n > 255")
     async with db.broker(routes={"t": QueueTable("job", id=id, dead="dead_at")}).connect() as connection:
-        letters = await connection.dead_letters("t.dead")
+        letters = await Administration.of(connection).dead_letters("t.dead")
         pages = [[letter.message_id for letter in page] async for page in letters._pages()]
         listed = [letter.message_id for letter in await letters.list(1000)]
     assert len(listed) == 509 and max(map(len, pages)) <= 500
@@ -245,9 +250,9 @@ async def test_rows_with_more_json_than_a_sort_buffer_holds_are_listed(db):
         await db.sql(f"insert into t (body, tries, due, dead) values ('{body}', {tries}, {due}, {dead})")
     subscription = Subscription("t", source=table, dead_letter="t.dead")
     async with db.broker(routes={"t": table}).connect() as connection:
-        waiting = await connection.peek(subscription)
-        retries = await connection.retries(subscription)
-        letters = await connection.dead_letters("t.dead")
+        waiting = await Administration.of(connection).peek(subscription)
+        retries = await Retrying.of(connection).retries(subscription)
+        letters = await Administration.of(connection).dead_letters("t.dead")
         listed = await letters.list(10)
         assert [(one.message_id, len(one.body)) for one in listed + waiting] == [(f"t:{n}", len(body)) for n in "2134"]
         assert len(retries) == 1

@@ -6,6 +6,7 @@ import psycopg
 import pytest
 
 from streamfw import App, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, Unroutable
 from streamfw.jobs import Jobs
@@ -85,7 +86,7 @@ async def test_creating_the_groups_records_the_name_and_forgetting_frees_it(db, 
         with pytest.raises(Unroutable, match="streamfw forget mail"):
             await app.publish("mail", 1)
         connection = app.connection()
-        statuses = await connection.queues([Subscription("mail", "shop", source=TABLE)])
+        statuses = await Administration.of(connection).queues([Subscription("mail", "shop", source=TABLE)])
         assert [status.group for status in statuses if status.name == "mail"] == ["shop"]
         command = commands_on(db.url, tmp_path, monkeypatch, columns=200, secret=getattr(db.place, "password", ""))
         assert (await asyncio.to_thread(command, "forget", "mail", "--yes"))[0] == 0

@@ -15,6 +15,7 @@ from django.db import connections, migrations, models
 from django.db.migrations.state import ProjectState
 
 from streamfw import App, DeadLetter, Publisher, QueueTable, subscriber
+from streamfw.administration import Administration
 from streamfw.codec import MsgpackCodec
 from tests.services.django import alias_of
 
@@ -156,7 +157,7 @@ async def test_the_orm_and_the_handler_see_the_same_values(db, orm, kind):
         await db.has(1, "task where state = 'failed'")
         await publisher.publish(KINDS[kind](**VALUES))
         await db.has(1, "task where done_at is not null")
-        assert await (await app.connection().dead_letters("task.dead")).requeue() == 1
+        assert await (await Administration.of(app.connection()).dead_letters("task.dead")).requeue() == 1
         await db.has(2, "task where done_at is not null")
     assert seen == [VALUES] * 3
     rows = await orm("find", **{name: value for name, value in VALUES.items() if name not in ("doc", "word", "raw")})

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from streamfw import Attempt, Batch, DeadLetter, Message, QueueTable, Retry, SharedCommit, subscriber
+from streamfw.administration import Administration, Retrying
 from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.inbox import Inbox
@@ -89,7 +90,7 @@ async def test_without_a_dead_column_the_whole_row_goes_to_the_dead_letters(db, 
 
     async with db.running(handle) as app:
         await db.has(0, "t")
-        (letter,) = await (await app.connection().dead_letters("t.dead")).list()
+        (letter,) = await (await Administration.of(app.connection()).dead_letters("t.dead")).list()
     assert (seen, letter.message_id, json.loads(letter.body)) == ([1, 3], "t:2", {"id": 2, "n": "two"})
     assert json.loads(letter.headers["streamfw-row"])["secret"] == "b"
 
@@ -419,11 +420,13 @@ async def test_integer_times_as_in_the_jobs_of_laravel(db, form):
         await app.publish("mail", 5)
         await db.has(3, "jobs")
         connection, subscription = app.connection(), app.build().subscribers[0].subscription
-        assert [(one.waiting, one.delayed) for one in await connection.queues() if one.name == "mail"] == [(0, 2)]
-        assert [(one.message_id, one.due) for one in await connection.retries(subscription)] == [
+        assert [
+            (one.waiting, one.delayed) for one in await Administration.of(connection).queues() if one.name == "mail"
+        ] == [(0, 2)]
+        assert [(one.message_id, one.due) for one in await Retrying.of(connection).retries(subscription)] == [
             ("jobs:3", began + 3600)
         ]
-        assert await connection.retry_now(subscription, ["jobs:3"]) == 1
+        assert await Retrying.of(connection).retry_now(subscription, ["jobs:3"]) == 1
         await db.has(2, "jobs")
         assert app.health().ok
     assert [one[:2] for one in seen] == [(1, 1), (1, 2), (5, 1), (3, 2)]
@@ -456,8 +459,11 @@ async def test_a_status_with_its_values(db, form, transactional):
         await app.publish("t", NewJob(5))
         await db.has(0, f"t where state = {new!r}")
         assert await db.column("select state from t order by id") == [sent, failed, other, sent, sent]
-        assert {one.name: one.waiting for one in await app.connection().queues()} == {"t": 0, "t.dead": 1}
-        letters = await app.connection().dead_letters("t.dead")
+        assert {one.name: one.waiting for one in await Administration.of(app.connection()).queues()} == {
+            "t": 0,
+            "t.dead": 1,
+        }
+        letters = await Administration.of(app.connection()).dead_letters("t.dead")
         assert [one.message_id for one in await letters.list()] == ["t:2"]
         assert await letters.requeue() == 1
         await db.has(4, f"t where state = {sent!r} and why is null and held is null")

@@ -6,6 +6,7 @@ from uuid import uuid4
 import pytest
 
 from streamfw import App, DeadLetter, Message, Publisher, QueueTable, Shared, subscriber
+from streamfw.administration import Administration
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic
 from streamfw_postgres import Log, Queue
@@ -67,7 +68,7 @@ async def test_a_member_means_its_value_and_stored_names_stay(broker, url, base)
     letters_at = "Queues.ORDERS.dead" if stays else f"{queues.ORDERS.value}.dead"
 
     async def letter_ids():
-        letters = await (await app.connection().dead_letters(letters_at)).list()
+        letters = await (await Administration.of(app.connection()).dead_letters(letters_at)).list()
         return len(letters) == 3 and [letter.message_id for letter in letters]
 
     async with app.running():
@@ -160,7 +161,9 @@ async def test_a_dead_letter_returns_to_a_queue_that_is_named_after_a_member(url
         return DeadLetter("no card") if len(seen) == 1 else None
 
     async def requeue():
-        return await (await app.connection().dead_letters("Queues.BILLING.dead")).requeue([message_id])
+        return await (await Administration.of(app.connection()).dead_letters("Queues.BILLING.dead")).requeue(
+            [message_id]
+        )
 
     async with App(bill, broker=url).running() as app:
         await app.publish("Queues.BILLING", 1, message_id=message_id)
@@ -181,7 +184,7 @@ async def test_a_dead_letter_of_a_member_is_requeued(broker, url):
         return DeadLetter("no tea") if len(seen) == 1 else None
 
     async def requeue():
-        return await (await app.connection().dead_letters(letters_at)).requeue([message_id])
+        return await (await Administration.of(app.connection()).dead_letters(letters_at)).requeue([message_id])
 
     async with App(ship, broker=url).running() as app:
         await app.publish(orders, 1, message_id=message_id)

@@ -15,6 +15,7 @@ import asyncpg
 import pytest
 
 from streamfw import App, Publisher, SyncPublisher, subscriber
+from streamfw.administration import Administration
 from streamfw.contracts.routing import ROUTING_KEY
 from streamfw.errors import Rejected, Unavailable
 from streamfw.integrations.sync import SyncApp
@@ -259,7 +260,7 @@ class Shop:
         return self.app.snapshot().subscribers[0].counters[outcome]
 
     async def queues(self):
-        return await self.app.connection(self.database).queues()
+        return await Administration.of(self.app.connection(self.database)).queues()
 
     async def has_relayed(self):
         return not any(one.waiting or one.in_work for one in await self.queues() if one.name == "outbox.default")
@@ -299,5 +300,5 @@ async def test_an_event_that_nobody_hears_leaves_nothing(local_url, role):
     shop = Shop(local_url, role, [{"allow_unroutable": True}], name="default", strict_names=True)
     async with shop.app.running() as app:
         await shop.publish_on_each_way()
-        queues = [*await shop.queues(), *await app.connection().queues()]
+        queues = [*await shop.queues(), *await Administration.of(app.connection()).queues()]
         assert [one for one in queues if one.waiting or one.delayed] == []

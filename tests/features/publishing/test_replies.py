@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from streamfw import App, Message, Outgoing, Publisher, Retry, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import REPLY_PREFIX, Broker
 from streamfw.errors import DecodeError, NotRunning, ReplyTimeout, Unroutable, Unsupported
 from streamfw.memory.broker import MemoryBroker
@@ -153,8 +154,8 @@ async def test_a_group_that_is_withdrawn_is_forgotten_with_its_messages(broker: 
             pass
         for number in range(3):
             await app.publish("letters", number)
-        assert await connection.withdraw("letters", "old") == 3
-        assert await connection.withdraw("letters", "old") == 0
+        assert await Administration.of(connection).withdraw("letters", "old") == 3
+        assert await Administration.of(connection).withdraw("letters", "old") == 0
         await app.publish("letters", 4)
         seen: list[bytes] = []
 

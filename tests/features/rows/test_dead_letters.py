@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 
 from streamfw import App, Backoff, Batch, Message, Router
+from streamfw.administration import Administration
 from streamfw.brokerkit.sql import administration
 from streamfw.brokerkit.sql.database import chunks
 from streamfw.message import ERROR, ERROR_TYPE, EXPIRES, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP
@@ -27,7 +28,7 @@ def content(message):
 
 
 async def listed(app, name, count):
-    letters = await app.connection().dead_letters(name)
+    letters = await Administration.of(app.connection()).dead_letters(name)
 
     async def has_all():
         return len(await letters.list()) == count

@@ -3,6 +3,7 @@
 from itertools import product
 
 from streamfw import App, Retry, Router
+from streamfw.administration import Administration, Discarding, Retrying
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import Removal
 from tests.helpers import eventually
@@ -29,10 +30,10 @@ async def test_a_removal_goes_through_all_pages_of_its_group(local_url, monkeypa
             await app.publish(name, 1, message_id=message_id, delay=HOUR if message_id in ("a2", "c4") else 0)
 
         for name, (removal, expected) in product(["orders", "alone"], steps):
-            portions = app.connection().remove(Subscription(name, "billing"), removal)
+            portions = Discarding.of(app.connection()).remove(Subscription(name, "billing"), removal)
             assert sorted([one async for portion in portions for one in portion.message_ids]) == expected
         assert [len(await waiting(app, *place)) for place in PLACES] == [0, 10, 10, 10]
-        assert await app.connection().withdraw("returns", "shipping") == 10
+        assert await Administration.of(app.connection()).withdraw("returns", "shipping") == 10
         assert [len(await waiting(app, *place)) for place in PLACES] == [0, 10, 10, 0]
 
 
@@ -41,7 +42,7 @@ async def test_only_the_named_retries_of_a_group_become_due(local_url):
         return Retry(after=HOUR)
 
     async def has_attempts(*expected):
-        lists = [await app.connection().retries(Subscription(*place)) for place in PLACES]
+        lists = [await Retrying.of(app.connection()).retries(Subscription(*place)) for place in PLACES]
         return tuple({one.message_id: one.attempt for one in retries} for retries in lists) == expected
 
     router = Router()
@@ -53,5 +54,5 @@ async def test_only_the_named_retries_of_a_group_become_due(local_url):
         for name, message_id in product(["orders", "returns"], "abc"):
             await app.publish(name, 1, message_id=message_id)
         await eventually(lambda: has_attempts(*[untouched] * 4))
-        assert await app.connection().retry_now(Subscription(*PLACES[0]), ["a", "c", "delayed"]) == 2
+        assert await Retrying.of(app.connection()).retry_now(Subscription(*PLACES[0]), ["a", "c", "delayed"]) == 2
         await eventually(lambda: has_attempts({"a": 3, "b": 2, "c": 3}, *[untouched] * 3))

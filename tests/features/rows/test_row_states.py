@@ -7,8 +7,10 @@ import asyncio
 
 import pytest
 
+from streamfw.administration import Administration, Discarding, Retrying
 from streamfw.broker import Waiting
 from streamfw.contracts.administration import Removal
+from streamfw.contracts.unique import UniqueMessages
 from streamfw.outcome import ACK, RELEASE, DeadLetter, Retry
 from streamfw.testing.conformance._kit import errors_of, outgoing
 from tests.features.rows.rows_kit import PLACES, Rows, database_for
@@ -80,7 +82,9 @@ class Queue:
 
     async def remove(self, **choice):
         """Return the removed states, and the number of rows that were left to a worker."""
-        portions = [portion async for portion in self.connection.remove(self.subscription, Removal(**choice))]
+        portions = [
+            portion async for portion in Discarding.of(self.connection).remove(self.subscription, Removal(**choice))
+        ]
         removed = {state for portion in portions for state in portion.message_ids}
         return removed, sum(portion.claimed for portion in portions)
 
@@ -114,8 +118,10 @@ async def test_a_claim_takes_the_due_rows(queue):
 
 @in_each_table
 async def test_status_and_peek_tell_the_states_apart(queue):
-    (status,) = [one for one in await queue.connection.queues([queue.subscription]) if one.name == "q"]
-    peeked = states_of(await queue.connection.peek(queue.subscription))
+    (status,) = [
+        one for one in await Administration.of(queue.connection).queues([queue.subscription]) if one.name == "q"
+    ]
+    peeked = states_of(await Administration.of(queue.connection).peek(queue.subscription))
     assert (status.delayed, peeked - {"claimed"}) == (len(LATER), FREE)
     if queue.rows.form == "lease":
         assert (status.waiting, status.in_work, peeked) == (len(DUE), 1, FREE)
@@ -125,9 +131,9 @@ async def test_status_and_peek_tell_the_states_apart(queue):
 
 @pytest.mark.parametrize("queue", [case for case in CASES if "standard-lease" in case], indirect=True)
 async def test_the_row_of_a_killed_process_counts_as_crashed_and_not_as_claimed(queue):
-    assert states_of(await queue.connection.claimed(queue.subscription, 100)) == {"claimed"}
+    assert states_of(await Administration.of(queue.connection).claimed(queue.subscription, 100)) == {"claimed"}
     await queue.rows.db.sql(f"update {queue.rows.table} set recovered = 1")
-    (status,) = [one for one in await queue.connection.queues() if one.name == "q"]
+    (status,) = [one for one in await Administration.of(queue.connection).queues() if one.name == "q"]
     assert (status.crashed, status.crashes) == ("killed", 2)
 
 
@@ -145,14 +151,16 @@ async def test_a_discard_finds_each_free_row(queue):
 
 @in_each_table
 async def test_only_a_paused_retry_is_made_due(queue):
-    assert states_of(await queue.connection.retries(queue.subscription)) - {"retry_due"} == {"retry_paused"}
-    assert await queue.connection.retry_now(queue.subscription, sorted({*STATES} - {"retry_due"})) == 1
+    assert states_of(await Retrying.of(queue.connection).retries(queue.subscription)) - {"retry_due"} == {
+        "retry_paused"
+    }
+    assert await Retrying.of(queue.connection).retry_now(queue.subscription, sorted({*STATES} - {"retry_due"})) == 1
     await queue.assert_delivers(DUE | {"retry_paused"})
 
 
 @in_each_table
 async def test_a_requeue_returns_only_the_dead_letter(queue):
-    letters = await queue.connection.dead_letters("q.dead")
+    letters = await Administration.of(queue.connection).dead_letters("q.dead")
     assert states_of(await letters.list()) == {"dead"}
     assert await letters.requeue(STATES) == 1
     await queue.assert_delivers(DUE | {"dead"})
@@ -160,18 +168,22 @@ async def test_a_requeue_returns_only_the_dead_letter(queue):
 
 @in_each_table
 async def test_a_purge_of_letters_removes_no_other_row(queue):
-    letters = await queue.connection.dead_letters("q.dead")
+    letters = await Administration.of(queue.connection).dead_letters("q.dead")
     assert await letters.purge() == 1
     assert await queue.remove() == (FREE, 1)
 
 
 @in_our_tables
 async def test_a_cancel_finds_each_free_row(queue):
-    assert {state for state in STATES if await queue.connection.cancel("q", message_id=state)} == FREE
+    assert {
+        state for state in STATES if await UniqueMessages.of(queue.connection).cancel("q", message_id=state)
+    } == FREE
     await queue.assert_delivers(set())
 
 
 @in_our_tables
 async def test_a_reschedule_finds_each_free_row(queue):
-    assert {state for state in STATES if await queue.connection.reschedule("q", 0.0, message_id=state)} == FREE
+    assert {
+        state for state in STATES if await UniqueMessages.of(queue.connection).reschedule("q", 0.0, message_id=state)
+    } == FREE
     await queue.assert_delivers(FREE)

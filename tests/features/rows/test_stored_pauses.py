@@ -3,6 +3,7 @@
 import pytest
 
 from streamfw import App, Retry, subscriber
+from streamfw.administration import Retrying
 from streamfw.broker import Subscription
 from streamfw.memory import MemoryBroker
 from tests.features.rows.leased_kit import LEASE, table_in
@@ -44,7 +45,7 @@ class Shop:
 
 
 async def stored_retries(app):
-    retries = await app.connection().retries(Subscription("q", "g", ordered_by="key"))
+    retries = await Retrying.of(app.connection()).retries(Subscription("q", "g", ordered_by="key"))
     return sorted((retry.key, retry.attempt, retry.holds_key) for retry in retries)
 
 

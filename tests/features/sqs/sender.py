@@ -4,6 +4,7 @@ from contextlib import asynccontextmanager
 
 import httpx
 
+from streamfw.features.sqs.contracts import SqsStore
 from streamfw.features.sqs.endpoint import Endpoint
 from streamfw.features.sqs.queues import Options, Queues
 from streamfw.features.sqs.redrive import MoveTaskRunner
@@ -14,7 +15,7 @@ from streamfw_postgres import PostgresBroker
 async def sqs_sender(url, name):
     """Make a log a queue, and yield a function that sends a body with a key."""
     async with PostgresBroker(url).connect() as connection:
-        queues = Queues(await connection.sqs_catalog(), Options())
+        queues = Queues(await SqsStore.of(connection).sqs_catalog(), Options())
         async with httpx.AsyncClient(
             transport=httpx.ASGITransport(Endpoint(queues, MoveTaskRunner(queues), {}))
         ) as http:

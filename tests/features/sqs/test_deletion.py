@@ -4,8 +4,9 @@ import pytest
 
 from streamfw.brokerkit.shared.reader import SharedReader
 from streamfw.contracts.logs import Removed
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerError
-from streamfw.features.sqs.contracts import Definition
+from streamfw.features.sqs.contracts import Definition, SqsStore
 from streamfw.message import Outgoing
 from streamfw_postgres import Log, PostgresBroker
 
@@ -37,13 +38,13 @@ async def connection(database):
 
 @pytest.fixture
 async def catalog(connection):
-    return await connection.sqs_catalog()
+    return await SqsStore.of(connection).sqs_catalog()
 
 
 @pytest.fixture
 async def old(connection, catalog):
     queue = await created(catalog)
-    await connection.open_journal(connection.log_tables["q"].identity, "audit")
+    await JournalStore.of(connection).open_journal(connection.log_tables["q"].identity, "audit")
     await queue.append(message(b"old"))
     assert await received(queue) == [b"old"]
     return queue
@@ -70,7 +71,7 @@ async def test_a_subscriber_that_restarts_does_not_bring_the_messages_back(conne
     if queue_first:
         await old.append(message(b"late"))
         await created(catalog)
-    await (await SharedReader.open(await connection.open_log(Log("q")), connection, "sqs")).close()
+    await (await SharedReader.open(await connection.open_log(Log("q")), JournalStore.of(connection), "sqs")).close()
     assert await has_only_new_messages(await created(catalog))
 
 

@@ -6,6 +6,7 @@ import json
 import pytest
 
 from streamfw.features.sqs import budget, endpoint, management, sending, shapes
+from streamfw.features.sqs.contracts import SqsStore
 from streamfw.features.sqs.queues import Call, Options, Queues
 from streamfw.features.sqs.redrive import MoveTaskRunner
 from streamfw_postgres import PostgresBroker
@@ -40,7 +41,7 @@ async def test_large_receives_wait_for_each_other(database, monkeypatch, in_attr
         answers.extend(json.loads(b"".join(parts))["Messages"])
 
     async with PostgresBroker(database.dsn, auto_migrate=True).connect() as connection:
-        queues = Queues(await connection.sqs_catalog(), Options())
+        queues = Queues(await SqsStore.of(connection).sqs_catalog(), Options())
         call, server = Call(queues, "", None, None), endpoint.Endpoint(queues, MoveTaskRunner(queues), {})
         try:
             values = {"a": shapes.AttributeValue("String", LARGE)} if in_attribute else None

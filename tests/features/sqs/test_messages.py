@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 from botocore.exceptions import BotoCoreError
 
+from streamfw.features.sqs.contracts import SqsStore
 from streamfw_postgres import PostgresBroker
 
 from .kit import bodies, client, entries, refused
@@ -281,7 +282,7 @@ async def test_too_many_messages_in_flight(server, store):
     await store.administer(f"select streamfw.publish('{queue.name}', 'x'::bytea) from generate_series(0, 100000)")
     held = 0
     async with PostgresBroker(store.dsn).connect() as connection:  # as a second server, but not ten at a time
-        stored = await (await connection.sqs_catalog()).get(queue.name)
+        stored = await (await SqsStore.of(connection).sqs_catalog()).get(queue.name)
         reader = await stored.open()
         while held < 99_900:
             held += len(await reader.receive(min(1000, 99_900 - held), 3600))

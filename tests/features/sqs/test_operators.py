@@ -15,6 +15,8 @@ import psutil
 import pytest
 
 from streamfw import App
+from streamfw.administration import Administration
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerRefused
 from tests.helpers import eventually
 
@@ -144,7 +146,7 @@ class Trial:
 
     async def forget(self):
         with pytest.raises(BrokerRefused, match="PurgeQueue"):
-            await self.connection.withdraw(self.queue.name, "sqs")
+            await Administration.of(self.connection).withdraw(self.queue.name, "sqs")
 
     async def redrive(self):
         self.operator.sqs.start_message_move_task(SourceArn=self.dead.arn)
@@ -193,8 +195,8 @@ class Trial:
 
     async def play(self, states):
         if self.audited:
-            (table,) = await self.connection.logs(self.queue.name)
-            await self.connection.open_journal(table.identity, "audit")
+            (table,) = await self.connection.log_store.logs(self.queue.name)
+            await JournalStore.of(self.connection).open_journal(table.identity, "audit")
         clients = [self.send, self.publish, self.settle, self.receive, self.receive, self.receive]
         steps = [self.purge, self.recreate, self.forget, self.publish, *[self.redrive] * 2]
         steps += [self.change_attributes, self.pass_time] * 4

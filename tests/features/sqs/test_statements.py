@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from streamfw.features.sqs import management, receiving, sending, shapes
+from streamfw.features.sqs.contracts import SqsStore
 from streamfw.features.sqs.queues import Call, Options, Queues
 from streamfw_postgres import PostgresBroker
 
@@ -20,7 +21,7 @@ async def test_concurrent_requests_share_statements(database):
         return int(message["Body"])
 
     async with PostgresBroker(database.dsn, auto_migrate=True).connect() as connection:
-        call = Call(Queues(await connection.sqs_catalog(), Options()), "", None, None)
+        call = Call(Queues(await SqsStore.of(connection).sqs_catalog(), Options()), "", None, None)
         try:
             await management.create_queue(call, shapes.CreateQueueRequest("q", {"VisibilityTimeout": "3600"}))
             await cycle(0)

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from streamfw import App, Batch, Message, subscriber
+from streamfw.contracts.store.marks import MarkStore
 from streamfw.errors import BrokerUnavailable
 from streamfw.inbox import Inbox
 from streamfw.memory import MemoryBroker
@@ -68,7 +69,7 @@ async def test_an_outage_of_the_inbox_uses_no_attempt(store, mode, method, monke
     handler = noting(attempts := [], transactional="db" if mode == "transactional" else False)
     app = App(handler, brokers={"default": MemoryBroker(), "db": store}, middleware=[Inbox("db", mode)])
     async with app.running():
-        left = fail_twice(monkeypatch, type(app.connection("db").marks()), method, away)
+        left = fail_twice(monkeypatch, type(MarkStore.of(app.connection("db")).marks()), method, away)
         await app.publish("q", 1)
         await eventually(lambda: attempts)
     assert (attempts, left) == ([1], [])
@@ -81,7 +82,7 @@ async def test_the_claim_of_another_process_uses_no_attempt(store, monkeypatch):
     handler, left = noting(attempts := []), [0.01, 0.01]
     app = App(handler, brokers={"default": MemoryBroker(), "db": store}, middleware=[Inbox("db", "claim")])
     async with app.running():
-        monkeypatch.setattr(type(app.connection("db").marks()), "claim", claimed_by_another)
+        monkeypatch.setattr(type(MarkStore.of(app.connection("db")).marks()), "claim", claimed_by_another)
         await app.publish("q", 1)
         await eventually(lambda: attempts)
     assert (attempts, left) == ([1], [])

@@ -15,6 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from typer.testing import CliRunner
 
 from streamfw import App, Backoff, Batch, Limit, Message, Publisher, Shared, SyncPublisher, every, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Delivery, Subscription
 from streamfw.cli.commands import make_program
 from streamfw.engine.limits import reservations
@@ -320,7 +321,7 @@ async def test_a_subscriber_that_needs_nothing_costs_no_more_with_a_store():
                 for _ in range(100):
                     await call(Delivery(name="in", body=b"1", message_id="1"))
             assert [one.published for one in app.snapshot().brokers] == [100, 0]
-            assert not await app.connection("db").peek(Subscription("outbox.default", "relay"))
+            assert not await Administration.of(app.connection("db")).peek(Subscription("outbox.default", "relay"))
         return {
             function: called // 100
             for function, (_, called, *_) in pstats.Stats(profile).stats.items()

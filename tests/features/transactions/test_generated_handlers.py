@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 import pytest
 
 from streamfw import App, SharedCommit
+from streamfw.administration import Administration
 from streamfw.inbox import Inbox
 from tests.helpers import worked_off
 
@@ -51,7 +52,10 @@ async def check(site, way, kind, count):
 
             async def left():
                 prefix = "streamfw." if site.name == "postgresql" else "streamfw_"
-                waiting = sum(one.waiting + one.delayed + one.in_work for one in await app.connection().queues())
+                waiting = sum(
+                    one.waiting + one.delayed + one.in_work
+                    for one in await Administration.of(app.connection()).queues()
+                )
                 return waiting + site.sql(f"select count(*) from {prefix}message")[0][0]
 
             async with app.running():

@@ -7,6 +7,7 @@ import asyncpg
 import pytest
 
 from streamfw import App
+from streamfw.administration import Administration
 from streamfw.errors import OutcomeUnknown
 from streamfw.jobs import Jobs
 from streamfw.message import ERROR
@@ -40,7 +41,7 @@ async def assert_fails_twice(site, kind, in_store, limit, seconds, **options):
         numbers = [0, 1] if in_store else [0, 1, 2]
         async with App(handler, name="default", brokers=brokers, components=components).running() as app:
             await app.publish_many("orders", numbers)
-            dead = await app.connection().dead_letters("orders.dead")
+            dead = await Administration.of(app.connection()).dead_letters("orders.dead")
 
             async def all_dead():
                 return len(await dead.list()) == len(numbers)
@@ -94,7 +95,7 @@ async def test_a_shutdown_after_that_time_uses_no_attempt(site, kind):
         app = App(handler, name="default", broker=site.with_options(), components=components)
         async with app.running():
             await app.publish("orders", 1)
-            dead = await app.connection().dead_letters("orders.dead")
+            dead = await Administration.of(app.connection()).dead_letters("orders.dead")
             await eventually(ended)
             letters = await dead.list()
     if kind == "async session" and asyncpg.__version__.startswith("0.31."):  # it discards the server's last message

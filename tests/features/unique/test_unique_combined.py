@@ -6,6 +6,7 @@ import asyncpg
 import pytest
 
 from streamfw import App, Backoff, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Settlement, Subscription
 from streamfw.errors import Duplicate, Unavailable
 from streamfw.inbox import Inbox
@@ -44,7 +45,7 @@ def broker(request, tmp_path):
 
 
 async def waiting(app, group=""):
-    return [int(message.body) for message in await app.connection().peek(Subscription("q", group))]
+    return [int(message.body) for message in await Administration.of(app.connection()).peek(Subscription("q", group))]
 
 
 @pytest.mark.cases("slow", broker="postgres", mode="reject")

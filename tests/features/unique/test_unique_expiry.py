@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from streamfw import App, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Subscription
 from streamfw.errors import Duplicate
 from streamfw.jobs import Jobs
@@ -136,10 +137,10 @@ async def check_that_headers_stay(app):
     for number, own in enumerate(others):
         name = f"q{number}"
         await app.publish_unique(name, "old", "key", headers=own | an_hour_old(2 * HOUR))
-        (before,) = await app.connection().peek(Subscription(name, ""))
+        (before,) = await Administration.of(app.connection()).peek(Subscription(name, ""))
         for expires in (5 * HOUR, None):
             assert (await app.publish_unique(name, "new", "key", if_waiting="keep", expires=expires)).how == "kept"
-        (after,) = await app.connection().peek(Subscription(name, ""))
+        (after,) = await Administration.of(app.connection()).peek(Subscription(name, ""))
         assert after.headers.pairs == before.headers.pairs
 
 

@@ -6,6 +6,7 @@ from itertools import product
 import pytest
 
 from streamfw import App, subscriber
+from streamfw.administration import Administration
 from streamfw.errors import Duplicate
 from streamfw.message import EXPIRES
 from tests.helpers import eventually
@@ -17,7 +18,9 @@ GROUPS = ("billing", "shipping")
 
 async def counts(app, name):
     """Return the numbers of due and of delayed messages, which must be the same for all groups."""
-    (found,) = {(one.waiting, one.delayed) for one in await app.connection().queues() if one.name == name}
+    (found,) = {
+        (one.waiting, one.delayed) for one in await Administration.of(app.connection()).queues() if one.name == name
+    }
     return found
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from streamfw import App
 from streamfw.broker import Settlement, Subscription
-from streamfw.contracts.unique import has_expired
+from streamfw.contracts.unique import UniqueMessages, has_expired
 from streamfw.message import DUE, EXPIRES, Headers, Outgoing, Unique
 from streamfw.outcome import ACK, Retry
 from tests.features.jobs.kit import STORES, store_url
@@ -132,11 +132,11 @@ async def test_each_key_follows_its_copies_for_the_first_groups(app):
 @in_tables
 async def test_only_the_windows_of_the_named_messages_end(app):
     store = app.connection()
-    assert not await store.open_windows("q")
+    assert not await UniqueMessages.of(store).open_windows("q")
     for name in ("q", "neighbour"):
         for key in "abcd":
             await app.publish_unique(name, 1, key, message_id=key.upper(), window=0 if key == "d" else HOUR)
-    assert sorted(await store.open_windows("q")) == ["A", "B", "C"]
-    await store.end_windows("q", ["A", *map(str, range(1000)), "C"])
-    assert sorted(await store.open_windows("q")) == ["B"]
-    assert sorted(await store.open_windows("neighbour")) == ["A", "B", "C"]
+    assert sorted(await UniqueMessages.of(store).open_windows("q")) == ["A", "B", "C"]
+    await UniqueMessages.of(store).end_windows("q", ["A", *map(str, range(1000)), "C"])
+    assert sorted(await UniqueMessages.of(store).open_windows("q")) == ["B"]
+    assert sorted(await UniqueMessages.of(store).open_windows("neighbour")) == ["A", "B", "C"]

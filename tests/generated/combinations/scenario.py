@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 import msgspec
 import psutil
 
+from streamfw.administration import Administration
 from streamfw.brokerkit.leases.term import term_of
 from tests.features.dashboard.kit import visiting
 
@@ -136,7 +137,7 @@ class Scenario:
 
     async def read_dead_letters(self):
         broker = "db" if self.case.change == "move" else "default"  # there they were made, before the move
-        letters = await self.web.app.connection(broker).dead_letters(f"{self.web.name}.dead")
+        letters = await Administration.of(self.web.app.connection(broker)).dead_letters(f"{self.web.name}.dead")
         known = Counter(entry.items[0] for entry in self.ledger.of("dead"))
         for letter in await letters.list():
             body = msgspec.json.decode(letter.body)
@@ -147,7 +148,7 @@ class Scenario:
 
     async def purge_dead_letters(self):
         await self.read_dead_letters()
-        letters = await self.web.app.connection().dead_letters(f"{self.web.name}.dead")
+        letters = await Administration.of(self.web.app.connection()).dead_letters(f"{self.web.name}.dead")
         await letters.purge()
 
     def _awaits_dead_letters(self):

@@ -12,6 +12,7 @@ import asyncpg
 import msgspec
 import pytest
 
+from streamfw.administration import Administration
 from streamfw.testing.conformance import _cell
 from tests.generated.combinations.ledger import Item
 from tests.helpers import PATIENCE
@@ -140,7 +141,7 @@ class Cell(_cell.Cell):
             return {self.item_of(letter.body or _payload_of(letter)): letter for letter in await stored.list()}
         if not beside:
             return await super().letters()
-        stored = await self.client.connection(BESIDE).dead_letters(f"{BESIDE}.dead")
+        stored = await Administration.of(self.client.connection(BESIDE)).dead_letters(f"{BESIDE}.dead")
         return {self.item_of(letter.body): letter for letter in await stored.list()}
 
     def item_of(self, body):

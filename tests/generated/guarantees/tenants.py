@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from zlib import crc32
 
 from streamfw import Template
+from streamfw.administration import Administration
 from streamfw.app.templates import subscriptions_for
 from streamfw.contracts.administration import Retrying
 
@@ -58,7 +59,7 @@ class TenantCell(Cell):
     async def letters(self):
         found = {}
         for name in self._used:
-            stored = await self.client.connection().dead_letters(f"{name}.dead")
+            stored = await Administration.of(self.client.connection()).dead_letters(f"{name}.dead")
             found |= {self.item_of(letter.body): letter for letter in await stored.list()}
         return found
 
@@ -68,4 +69,4 @@ class TenantCell(Cell):
             return []
         built = TenantService(self.plan(), None).app.build()
         (subscription,) = subscriptions_for(built, "default", self.site.name)
-        return [retry.error for retry in await connection.retries(subscription)]
+        return [retry.error for retry in await Retrying.of(connection).retries(subscription)]

@@ -6,6 +6,7 @@ import time
 import pytest
 
 from streamfw import App
+from streamfw.administration import Administration
 from streamfw.errors import Unavailable, Unroutable
 from streamfw.memory.broker import MemoryConnection
 from streamfw.outbox import Outbox
@@ -30,7 +31,9 @@ async def test_a_killer_is_named_and_waits_from_the_end_of_its_lease(cell):
         await cell.until("the process has died", lambda member=member: not member.alive())
 
     async def status():
-        return next(one for one in await cell.client.connection().queues() if one.name == cell.site.name)
+        return next(
+            one for one in await Administration.of(cell.client.connection()).queues() if one.name == cell.site.name
+        )
 
     async def waits():
         return (await status()).waiting
@@ -63,6 +66,6 @@ async def test_a_message_in_the_outbox_stays_due(cell_name, site, monkeypatch, r
         await eventually(lambda: len(tries) >= 2)
         for _ in ("exact", "estimated"):
             asked = time.time()
-            oldest = max(one.oldest for one in await app.connection().queues())
+            oldest = max(one.oldest for one in await Administration.of(app.connection()).queues())
             assert asked - after - CLOCKS <= oldest + delay <= time.time() - before + CLOCKS
-            app.connection().allow_estimates()
+            Administration.of(app.connection()).allow_estimates()

@@ -3,6 +3,7 @@
 import pytest
 
 from streamfw import Batch, DeadLetter, Drop, Message
+from streamfw.administration import Administration
 from streamfw.outbox import Outbox, Tracked
 from streamfw.unit_of_work import after_commit
 from tests.helpers import eventually, pumps_of
@@ -81,7 +82,9 @@ async def test_a_copy_of_a_finished_tracked_message_does_not_run(cell):
 
 
 async def _requeued(app):
-    letters = await app.connection().dead_letters(app.build().subscribers[0].subscription.dead_letter)
+    letters = await Administration.of(app.connection()).dead_letters(
+        app.build().subscribers[0].subscription.dead_letter
+    )
     if not await letters.list():
         return False
     await letters.requeue()

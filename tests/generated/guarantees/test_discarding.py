@@ -7,6 +7,7 @@ import secrets
 import pytest
 
 from streamfw import App
+from streamfw.administration import Administration
 from streamfw.administration.job_records import JobRecords
 from streamfw.discarding import discard, purge
 from streamfw.errors import Unsupported
@@ -143,7 +144,7 @@ async def test_the_message_that_holds_a_key_becomes_a_dead_letter(cell, operator
     await cell.until_handled([behind])
     assert (await cell.until_dead(holder))[holder].headers[ERROR].startswith("discarded by an operator")
     assert len(cell.begins(holder)) == 1
-    assert await (await connection.dead_letters(f"{cell.site.name}.dead")).requeue() == 1
+    assert await (await Administration.of(connection).dead_letters(f"{cell.site.name}.dead")).requeue() == 1
     await cell.until_handled([holder])
 
     async def is_done():
@@ -191,7 +192,7 @@ async def assert_removal_ends_the_window(app, built, subscription, payload, how)
         return placed
 
     async def is_sent():
-        return not any(one.waiting or one.in_work for one in await app.connection("db").queues())
+        return not any(one.waiting or one.in_work for one in await Administration.of(app.connection("db")).queues())
 
     first = await publish("first")
     await publish("other")

@@ -6,6 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 from streamfw import App, DeadLetter, Retry, Template
+from streamfw.administration import Administration
 from streamfw.memory import MemoryBroker
 from tests.helpers import PATIENCE, eventually
 from tests.virtual_time import elapsed, in_virtual_time
@@ -49,7 +50,7 @@ async def fail_during_the_drain(cell, refund, is_template, drain_timeout=PATIENC
             await app.pause(refund)
         await app.publish(name, 1)
         await has_begun.wait()
-    return len(await (await cell.client.connection().dead_letters(f"{name}.dead")).list())
+    return len(await (await Administration.of(cell.client.connection()).dead_letters(f"{name}.dead")).list())
 
 
 @pytest.mark.parametrize("is_template", [True, False])

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, Shared, subscriber
+from streamfw.administration import Administration
 from streamfw.administration.depths import Place, read_left_behind
 from streamfw.broker import Subscription
 from streamfw.dashboard import watcher
@@ -156,7 +157,7 @@ async def test_a_start_counts_no_messages_unless_other_groups_share_a_name(shop,
     app = shop.app(shop.title)
     place = Place(app.build().brokers["default"], [Subscription(shop.name, shop.title)])
     async with app.running():
-        monkeypatch.setattr(type(app.connection()), "queues", None)
+        monkeypatch.setattr(type(Administration.of(app.connection())), "queues", None)
         assert await read_left_behind(app.connection(), place) == []
 
 

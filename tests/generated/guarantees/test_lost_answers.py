@@ -6,6 +6,8 @@ The leases are longer than the tests, so no message waits for one either.
 import re
 from itertools import count
 
+from streamfw.administration import Administration
+
 from .cell import CELLS, cells, refusal
 from .links import link_of
 
@@ -72,7 +74,7 @@ async def test_no_lost_answer_changes_the_attempts_or_the_dead_letters(cell):
             link.proxy.keep_answers()
             assert [cell.attempts(item) for item in (retried, doomed, last)] == [[1, 2], [1, 2], [1]], number
             cell.assert_order([retried, last])
-    letters = await (await cell.client.connection().dead_letters(f"{cell.site.name}.dead")).list()
+    letters = await (await Administration.of(cell.client.connection()).dead_letters(f"{cell.site.name}.dead")).list()
     assert len({letter.message_id for letter in letters}) == 12
     assert len(letters) == 12 or cell.form.startswith("shared")  # the letter is a publish, which is repeated
 

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
+from streamfw.administration import Administration, Retrying
 from streamfw.administration.pausing import pause_groups, resume_groups
 from streamfw.contracts.administration import Pausing
 from streamfw.discarding import discard, purge
@@ -398,7 +399,7 @@ class History(RuleBasedStateMachine):
         entry = self._pick(pick, "retrying")
         if entry is None:
             return
-        count = await self.world.connection.retry_now(self.world.subscription, [entry.id])
+        count = await Retrying.of(self.world.connection).retry_now(self.world.subscription, [entry.id])
         if entry.state == "waiting" and entry.failed:
             return
         is_stuck = lacks(self._cell, "retry_now")
@@ -488,7 +489,7 @@ class History(RuleBasedStateMachine):
             return
         await self._stop()
         world, found = self.world, self._of_group(self.model.queued(*REMOVABLE))
-        assert await world.connection.withdraw(world.subscription.name, world.group) == len(found)
+        assert await Administration.of(world.connection).withdraw(world.subscription.name, world.group) == len(found)
         assert (world.subscription.name, world.group) not in await world.status()
         for entry in found:
             self.model.remove(entry)

@@ -3,6 +3,8 @@
 import math
 import time
 
+from streamfw.administration import Administration, Retrying
+
 from .differences import lacks
 from .model import OPEN, REMOVABLE
 from .world import LONG
@@ -68,7 +70,7 @@ class Views:
         assert found == ids(self._model.having("dead")), "the dead letters differ"
 
     async def _retries(self):
-        found = await self._world.connection.retries(self._world.subscription)
+        found = await Retrying.of(self._world.connection).retries(self._world.subscription)
         found = {one.message_id: one for one in found if one.due > time.time()}
         retrying = self._model.having("retrying")
         assert found.keys() <= set(ids(retrying)), f"the list of retries has {sorted(found)}"
@@ -140,7 +142,7 @@ class Views:
         row = rows[world.subscription.name, world.group]
         counts = {"waiting": row.waiting, "delayed": row.delayed, "in_work": row.in_work}
         if row.delayed is None:
-            counts["delayed"] = await world.connection.count_delayed(world.subscription)
+            counts["delayed"] = await Administration.of(world.connection).count_delayed(world.subscription)
         self._judge_counts(counts, f"status has {counts}")
         assert row.backlog or not row.oldest, f"status: nothing waits, but the oldest is {row.oldest}"
         self._judge_age(row, asked)
@@ -183,7 +185,9 @@ class Views:
     async def _peek(self):
         if lacks(self._cell, "peek"):
             return
-        found = [one.message_id for one in await self._world.connection.peek(self._world.subscription)]
+        found = [
+            one.message_id for one in await Administration.of(self._world.connection).peek(self._world.subscription)
+        ]
         every = self._model.queued(*REMOVABLE)
         certain = [one for one in every if is_certain(one) and not self._model.is_at_hand(one)]
         if lacks(self._cell, "in work"):

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
 from streamfw import App, DeadLetter, Limit, Message, Retry
+from streamfw.administration import Administration
 from streamfw.administration.depths import Place
 from streamfw.administration.pausing import pause_database_of
 from streamfw.administration.stored_reports import merge_reports
@@ -163,7 +164,7 @@ class World:
         await self.stop()
         await self._client.enter_async_context(self.client.running(on_failure=self._failed))
         if self.setup.limited:  # as the dashboard does; short queues have the same numbers
-            self.connection.allow_estimates()
+            Administration.of(self.connection).allow_estimates()
 
     async def start(self):
         self.worker, _ = self._app(workers=8)
@@ -242,10 +243,10 @@ class World:
 
     async def delayed_in_outbox(self):
         store = self.client.connection(self.setup.form.app_store or BESIDE)
-        return sum(one.delayed for one in await store.queues() if one.name.startswith("outbox."))
+        return sum(one.delayed for one in await Administration.of(store).queues() if one.name.startswith("outbox."))
 
     async def letters(self):
-        return await self.connection.dead_letters(f"{self.name}.dead")
+        return await Administration.of(self.connection).dead_letters(f"{self.name}.dead")
 
     def diagnosis(self):
         (found,) = [one for one in self.worker.snapshot().subscribers if one.subscription.group == self.group]

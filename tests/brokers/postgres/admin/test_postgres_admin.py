@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from streamfw import App, subscriber
+from streamfw.administration import Administration
 from streamfw.errors import NotPutBack
 from streamfw.message import ERROR, ORIGIN, ORIGIN_GROUP, Headers
 from streamfw.outcome import ACK, DeadLetter, Retry
@@ -39,7 +40,7 @@ async def _dead(on: Kit, *names: bytes, group: str = "g", headers: Headers | Non
 
 async def test_listing_takes_nothing_away(on: Kit) -> None:
     ids = await _dead(on, b"1", b"2", b"3")
-    letters = await on.connection.dead_letters("q.dead")
+    letters = await Administration.of(on.connection).dead_letters("q.dead")
     for _ in range(2):
         assert [m.message_id for m in await letters.list(2)] == ids[:2]
     listed = await letters.list()
@@ -50,7 +51,7 @@ async def test_requeue_restores_the_message_for_the_group_that_failed(on: Kit) -
     await on.open("q", "other")
     sent = Headers([("z", "1"), ("a", b"\xff"), ("a", "2")])
     (message_id,) = await _dead(on, b"1", headers=sent)
-    letters = await on.connection.dead_letters("q.dead")
+    letters = await Administration.of(on.connection).dead_letters("q.dead")
     assert await letters.requeue([message_id, "unknown"]) == 1
     source = await on.open("q", "g")
     (back,) = await fetch(source)
@@ -64,9 +65,11 @@ async def test_requeue_all_in_batches_exactly_once_also_by_two_persons(on: Kit, 
     for part in range(3):
         await _dead(on, *[f"{part} {n}".encode() for n in range(400)])
     source = await on.open("q", "g")
-    letters = await on.connection.dead_letters("q.dead")
+    letters = await Administration.of(on.connection).dead_letters("q.dead")
     async with kit(database) as other:
-        counts = await asyncio.gather(letters.requeue(), (await other.connection.dead_letters("q.dead")).requeue())
+        counts = await asyncio.gather(
+            letters.requeue(), (await Administration.of(other.connection).dead_letters("q.dead")).requeue()
+        )
     assert sum(counts) == 1200
     got: list[bytes] = []
     while len(got) < 1200:
@@ -86,7 +89,7 @@ async def test_letters_of_a_group_that_is_gone_stay_and_are_named(on: Kit) -> No
     await on.open("q.dead", "one")
     await on.open("q.dead", "two")
     await on.sql.execute("select streamfw.remove_group('q', 'gone')")
-    letters = await on.connection.dead_letters("q.dead")
+    letters = await Administration.of(on.connection).dead_letters("q.dead")
     with pytest.raises(NotPutBack, match=r"1 of 4 letters .* 2 of group 'gone' of 'q'") as caught:
         await letters.requeue()
     assert caught.value.done == 1
@@ -105,7 +108,7 @@ async def test_each_letter_goes_back_once_however_many_groups_have_a_copy(on: Ki
     await on.publish("q", b"same", b"same", b"other", message_id="twice")
     await settle(source, *[(d, DeadLetter("x")) for d in await fetch(source, 1000)])
     assert await on.count() == 3 * 703
-    letters = await on.connection.dead_letters("q.dead")
+    letters = await Administration.of(on.connection).dead_letters("q.dead")
     assert len(await letters.list(1000)) == 703
     assert await letters.requeue(["twice"]) == 3
     assert sorted(bodies(await fetch(source, 1000))) == [b"other", b"same", b"same"]
@@ -120,14 +123,14 @@ async def test_a_letter_that_one_group_has_handled_is_put_back_by_its_other_copy
     await on.open("q.dead", "waits")
     await _dead(on, b"1", b"2")
     await settle(handled, *[(d, outcome) for d, outcome in zip(await fetch(handled), (ACK, Retry(60)), strict=True)])
-    letters = await on.connection.dead_letters("q.dead")
+    letters = await Administration.of(on.connection).dead_letters("q.dead")
     assert await letters.requeue() == 2
     assert await on.count() == 2
 
 
 async def test_what_has_no_origin_stays(on: Kit) -> None:
     await on.publish("q.dead", b"by hand")
-    letters = await on.connection.dead_letters("q.dead")
+    letters = await Administration.of(on.connection).dead_letters("q.dead")
     assert await letters.requeue() == 0
     assert len(await letters.list()) == 1
 
@@ -136,7 +139,7 @@ async def test_dead_letters_in_work_are_left_alone(on: Kit) -> None:
     await _dead(on, b"1", b"2")
     source = await on.open("q.dead", "fixer")
     (taken,) = await fetch(source, 1)
-    letters = await on.connection.dead_letters("q.dead")
+    letters = await Administration.of(on.connection).dead_letters("q.dead")
     assert await letters.requeue() == 1
     assert await letters.purge() == 0
     assert await settle(source, (taken, Retry(0))) == []
@@ -145,7 +148,7 @@ async def test_dead_letters_in_work_are_left_alone(on: Kit) -> None:
 
 async def test_purge_some_and_all(on: Kit) -> None:
     ids = await _dead(on, b"1", b"2", b"3")
-    letters = await on.connection.dead_letters("q.dead")
+    letters = await Administration.of(on.connection).dead_letters("q.dead")
     assert await letters.purge(ids[1:2]) == 1
     assert bodies(await letters.list()) == [b"1", b"3"]  # type: ignore[arg-type]
     assert await letters.purge() == 2
@@ -160,7 +163,7 @@ async def test_status(on: Kit) -> None:
     await settle(source, (first[1], Retry(0)))
     await on.publish("q", b"later", delay=60)
     await on.publish("early", b"1")
-    status = await on.connection.status()
+    status = await on.connection.standard_table.status()
     queues = {(s.queue, s.group): s for s in status.queues}
     q = queues["q", "g"]
     assert (q.ready, q.delayed, q.in_work, q.retried, q.dead, q.owned) == (2, 1, 1, 0, 1, False)
@@ -171,7 +174,7 @@ async def test_status(on: Kit) -> None:
     assert status.table.bytes > 0
     async with on.sql.transaction(isolation="repeatable_read"):
         await on.sql.fetchval("select 1")
-        assert (await on.connection.status()).table.oldest_transaction > 0
+        assert (await on.connection.standard_table.status()).table.oldest_transaction > 0
 
 
 async def test_what_fails_again_while_it_is_put_back_is_not_put_back_twice(
@@ -179,7 +182,7 @@ async def test_what_fails_again_while_it_is_put_back_is_not_put_back_twice(
 ) -> None:
     """A service that runs dead-letters it again at once."""
     await _dead(on, b"1", b"2")
-    letters = await on.connection.dead_letters("q.dead")
+    letters = await Administration.of(on.connection).dead_letters("q.dead")
     monkeypatch.setattr("streamfw_postgres.admin.dead_letters._REQUEUE_BATCH_SIZE", 1)
     requeued = letters._requeue_batch  # type: ignore[attr-defined]
 
@@ -230,7 +233,7 @@ async def test_a_running_group_that_was_forgotten_comes_back(
         await on.open("q", "other")
         source = await on.open("q", attempts=3)
         waiting = asyncio.create_task(fetch(source))
-        await on.connection.withdraw("q", "g")
+        await Administration.of(on.connection).withdraw("q", "g")
         await eventually(lambda: on.sql.fetchval("select count(*) from streamfw.consumer where grp = 'g'"))
         await on.publish("q", b"1")
         assert bodies(await asyncio.wait_for(waiting, BEFORE_TIMERS)) == [b"1"]

@@ -52,7 +52,7 @@ async def holder(on):
     await on.sql.execute("vacuum verbose churn")
     await eventually(lambda: "are dead but not yet removable" in "".join(notices))
     is_held = "1 are dead but not yet removable" in "".join(notices)
-    table = (await on.connection.status()).table
+    table = (await on.connection.standard_table.status()).table
     assert (table.xmin_age > 0) is is_held
     return table.held_by if is_held else None
 
@@ -87,7 +87,7 @@ async def test_only_the_snapshots_of_this_database_count(on, session):
 
 async def test_a_standby_is_named_or_its_slot(server, on, session):
     async def is_named(name):
-        return (await on.connection.status()).table.held_by == name
+        return (await on.connection.standard_table.status()).table.held_by == name
 
     await on.sql.execute("select pg_create_logical_replication_slot('logical', 'pgoutput', true)")
     assert await holder(on) is None

@@ -9,6 +9,7 @@ from collections import Counter
 
 import pytest
 
+from streamfw.administration import Administration
 from streamfw.outcome import DeadLetter, Retry
 from streamfw_postgres import Queue
 from streamfw_postgres.consume.queue_source import QueueSource
@@ -85,7 +86,7 @@ async def test_what_comes_back_keeps_its_turn(database: Postgres, form: str) -> 
         await handled(source, 10)
         # With row locks, the dead letter appears when its claim ends.
         await eventually(lambda: on.sql.fetchval("select count(*) = 1 from streamfw.message where priority = 0"))
-        assert await (await on.connection.dead_letters("q.dead")).requeue() == 1
+        assert await (await Administration.of(on.connection).dead_letters("q.dead")).requeue() == 1
         await tick(source)
         assert Counter(await handled(source, 10))[b"b"] == 1
         assert await on.sql.fetchval("select min(priority) from streamfw.message") > FIRST_TURN

@@ -330,7 +330,7 @@ async def test_an_odd_schema_name_works(database: Postgres) -> None:
         source = await on.open("q", dead_letter="d")
         await on.publish("q", b"1")
         assert await settle(source, *[(d, ACK) for d in await fetch(source)]) == ()
-        assert (await on.connection.status()).table.version == QUEUES.migrations[-1].version
+        assert (await on.connection.standard_table.status()).table.version == QUEUES.migrations[-1].version
 
 
 async def test_a_statement_timeout_of_the_server_does_not_hurt(database: Postgres) -> None:

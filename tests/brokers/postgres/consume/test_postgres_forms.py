@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from streamfw.administration import Administration
 from streamfw.broker import Waiting
 from streamfw.outcome import Drop
 from streamfw_postgres import Queue
@@ -30,7 +31,7 @@ async def registered_again(on, **options):
     """Return a source whose group was removed and has another id now, and that id."""
     await on.open("q", "other")
     source = await on.open("q", **options)
-    await on.connection.withdraw("q", "g")
+    await Administration.of(on.connection).withdraw("q", "g")
     await source.reopen()
     return source, await on.sql.fetchval("select id from streamfw.consumer where grp = 'g'")
 
@@ -56,7 +57,7 @@ async def test_a_member_of_the_removed_group_settles_as_a_member_of_the_new_one(
         await on.open("q", "other")
         source = await on.open("q", ordered_by="key")
         await eventually(lambda: source.health().state != "standby")
-        await on.connection.withdraw("q", "g")
+        await Administration.of(on.connection).withdraw("q", "g")
         await source.reopen()
         await on.publish("q", b"1", key="a")
         (row,) = await fetch(source)

@@ -12,6 +12,7 @@ from typing import Any, Literal
 import pytest
 
 from streamfw import App, Batch, Message
+from streamfw.administration import Administration
 from streamfw.broker import Settlement
 from streamfw.errors import LeaseLost
 from streamfw.message import ERROR, ERROR_TYPE, LETTER_TO, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, Headers
@@ -146,7 +147,7 @@ async def test_a_giant_that_another_wrote_is_put_aside_unread(database: Postgres
         await on.sql.execute("select streamfw.publish('q', convert_to(repeat('x', 5000), 'UTF8'), message_id => 'big')")
         await on.publish("q", b"small")
         assert bodies(await fetch(source)) == [b"small"]
-        (letter,) = await (await on.connection.dead_letters("q.dead")).list()
+        (letter,) = await (await Administration.of(on.connection).dead_letters("q.dead")).list()
         assert letter.message_id == "big"
         assert letter.headers[ERROR_TYPE] == "TooLarge"
 
@@ -172,7 +173,7 @@ async def test_every_outcome_in_one_settle(on: Kit) -> None:
         1, 0, True,
         0, 0, 0,
     ]  # fmt: skip
-    (letter,) = await (await on.connection.dead_letters("q.dead")).list()
+    (letter,) = await (await Administration.of(on.connection).dead_letters("q.dead")).list()
     assert dict(letter.headers) == {
         "a": "b",
         ERROR: "ValueError: no\\udc80",
@@ -206,7 +207,7 @@ async def test_a_dead_letter_goes_to_every_group_of_its_queue_and_survives_its_r
     await on.sql.execute("delete from streamfw.consumer where queue = 'q.dead'")
     assert await settle(source, (second, DeadLetter("x"))) == []
     assert [bytes(r["body"]) for r in await on.rows("body")] == [b"2"]
-    assert len(await (await on.connection.dead_letters("q.dead")).list()) == 1
+    assert len(await (await Administration.of(on.connection).dead_letters("q.dead")).list()) == 1
 
 
 async def test_a_late_success_ends_its_row_whoever_has_it_by_now(on: Kit) -> None:

@@ -3,7 +3,9 @@
 import pytest
 
 from streamfw import App, Message, Shared, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Subscription
+from streamfw.contracts.unique import UniqueMessages
 from streamfw_postgres import Log, PostgresBroker
 from tests.helpers import eventually
 
@@ -16,8 +18,11 @@ async def test_a_unique_message_is_cancelled_for_all_of_them(database):
         for key in "ab":
             await app.publish_unique("q", 1, unique_key=key, delay=3600)
         await connection.expect([Subscription("q", group) for group in "xy"])
-        assert await connection.cancel("q", unique_key="a")
-        assert [(one.group, one.delayed) for one in await connection.queues()] == [("x", 1), ("y", 1)]
+        assert await UniqueMessages.of(connection).cancel("q", unique_key="a")
+        assert [(one.group, one.delayed) for one in await Administration.of(connection).queues()] == [
+            ("x", 1),
+            ("y", 1),
+        ]
 
 
 async def test_a_log_is_one_of_them(database):

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from streamfw.administration import Administration
 from streamfw.brokerkit import suspects
 from streamfw.message import ERROR_TYPE
 from streamfw.outcome import ACK, RELEASE, Retry
@@ -63,7 +64,7 @@ async def test_one_crashing_row_among_a_thousand_makes_one_dead_letter(on: Kit) 
             break
         assert lives < 10
     assert handled == 999
-    letters = await (await on.connection.dead_letters("q.dead")).list()
+    letters = await (await Administration.of(on.connection).dead_letters("q.dead")).list()
     assert bodies(letters) == [b"437"]  # type: ignore[arg-type]
     assert letters[0].headers[ERROR_TYPE] == "ProcessDied"
     assert lives == 4 + 1 or lives == 4

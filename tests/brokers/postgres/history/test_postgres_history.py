@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from streamfw import App, DeadLetter, Drop, Message, Retry, subscriber
+from streamfw.administration import MessageHistory
 from streamfw_postgres import PostgresBroker, Queue
 from streamfw_postgres.connection import PostgresConnection
 from streamfw_postgres.queue import Form
@@ -49,7 +50,7 @@ async def test_each_end_of_a_message_is_remembered(database: Postgres, form: For
         assert isinstance(connection, PostgresConnection)
 
         async def found() -> dict[str | None, tuple[str, int]] | None:
-            rows = await connection.history("jobs")
+            rows = await MessageHistory.of(connection).history("jobs")
             return {row.message_id: (row.outcome, row.attempt) for row in rows} if len(rows) == 4 else None
 
         assert await eventually(found) == {
@@ -58,7 +59,7 @@ async def test_each_end_of_a_message_is_remembered(database: Postgres, form: For
             "drop": ("dropped", 1),
             "dead": ("dead letter", 1),
         }
-        (one,) = await connection.history("jobs", key="done", message_id="done")
+        (one,) = await MessageHistory.of(connection).history("jobs", key="done", message_id="done")
         assert one.group == "shop" and one.worker and one.finished_at > one.published_at
     assert len(seen) == 5
 

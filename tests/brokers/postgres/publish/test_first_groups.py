@@ -8,6 +8,7 @@ import asyncpg
 import pytest
 
 from streamfw import App, Reject, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
 from streamfw.testing.conformance._kit import outgoing
@@ -106,7 +107,7 @@ async def test_groups_that_are_newer_than_the_snapshot(site, level, is_known):
             await site.sql.execute("select streamfw.ensure_queue('q')")
         await site.web.execute(f"begin isolation level {level}; select from streamfw.consumer")
         await site.start_groups(groups="xab")
-        await site.connection.withdraw("q", "x")  # the oldest row of the queue
+        await Administration.of(site.connection).withdraw("q", "x")  # the oldest row of the queue
         if level != "read committed":
             with pytest.raises(asyncpg.SerializationError):
                 await publish(site.app, site.web)
@@ -145,10 +146,10 @@ async def test_a_stray_entry_gets_no_copies_and_keeps_its_rows(site, database):
     assert await site.rows() == ["", *sorted("abc" * 9)]
 
     for group in "ab":
-        await site.connection.withdraw("q", group)
+        await Administration.of(site.connection).withdraw("q", group)
     with pytest.raises(BrokerRefused, match="streamfw forget 'q' --group ''"):
-        await site.connection.withdraw("q", "c")
-    assert [await site.connection.withdraw("q", group) for group in ("", "c")] == [1, 9]
+        await Administration.of(site.connection).withdraw("q", "c")
+    assert [await Administration.of(site.connection).withdraw("q", group) for group in ("", "c")] == [1, 9]
 
 
 async def test_a_stray_entry_gets_no_dead_letters(site, database):

@@ -10,6 +10,7 @@ from typing import Any
 import asyncpg
 import pytest
 
+from streamfw.administration import Administration
 from streamfw.errors import BrokerClosed, OutcomeUnknown, Rejected, TooLarge, Unavailable
 from streamfw.message import Headers
 from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
@@ -280,13 +281,13 @@ async def test_after_close_every_handle_says_so(database: Postgres) -> None:
         source = await on.open("q")
         await on.publish("q", b"1")
         (delivery,) = await fetch(source)
-        letters = await on.connection.dead_letters("q.dead")
+        letters = await Administration.of(on.connection).dead_letters("q.dead")
         connection = on.connection
     for call in (
         lambda: connection.publish([outgoing("q")]),
         connection.check,
-        lambda: connection.dead_letters("q"),
-        connection.status,
+        lambda: Administration.of(connection).dead_letters("q"),
+        connection.standard_table.status,
         lambda: source.fetch(1, 1),
         lambda: ack(source, [delivery]),
         lambda: source.flush(0.0),

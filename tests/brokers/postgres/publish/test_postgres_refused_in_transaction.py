@@ -3,6 +3,7 @@
 import pytest
 
 from streamfw import App, Backoff, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Subscription
 from streamfw.errors import Rejected, Unavailable, Unroutable
 from streamfw_postgres import PostgresBroker, QueueTable, Transaction
@@ -39,7 +40,7 @@ async def test_a_handler_whose_snapshot_is_older_than_the_queue_is_told_to_try_a
         ship, name="default", broker=PostgresBroker(database.dsn, isolation="repeatable_read")
     ).running() as app:
         await app.publish("orders", 1)
-        await eventually(lambda: app.connection().peek(Subscription("shipped", ""), 10))
+        await eventually(lambda: Administration.of(app.connection()).peek(Subscription("shipped", ""), 10))
     assert len(errors) == 1 and "try the transaction again" in errors[0]
     assert await sql.fetchval("select count(*) from streamfw.message") == 1
 

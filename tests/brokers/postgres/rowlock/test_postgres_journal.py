@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from streamfw.administration import Administration
 from streamfw.brokerkit import suspects
 from streamfw.message import ERROR_TYPE
 from streamfw.outcome import ACK, Retry
@@ -318,7 +319,7 @@ async def test_one_crashing_row_among_a_thousand_makes_one_dead_letter(on: Kit) 
             break
         assert lives < 10
     assert handled >= 999
-    letters = await (await on.connection.dead_letters("q.dead")).list()
+    letters = await (await Administration.of(on.connection).dead_letters("q.dead")).list()
     assert bodies(letters) == [b"437"]  # type: ignore[arg-type]
     assert letters[0].headers[ERROR_TYPE] == "ProcessDied"
     assert lives in (4, 5)

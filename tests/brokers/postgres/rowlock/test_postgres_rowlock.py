@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from streamfw import App, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Settlement, Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable, LeaseLost
 from streamfw.message import ERROR_TYPE, Headers
@@ -178,7 +179,7 @@ async def test_a_giant_that_another_wrote_is_put_aside_unread(database: Postgres
         await on.sql.execute("select streamfw.publish('q', convert_to(repeat('x', 5000), 'UTF8'), message_id => 'big')")
         await on.publish("q", b"small")
         assert bodies(await fetch(source)) == [b"small"]
-        (letter,) = await (await on.connection.dead_letters("q.dead")).list()
+        (letter,) = await (await Administration.of(on.connection).dead_letters("q.dead")).list()
         assert letter.headers[ERROR_TYPE] == "TooLarge"
 
 
@@ -200,7 +201,7 @@ async def _every_outcome(on: Kit, source: RowLockSource, got: list[PostgresDeliv
         1, 0, True,
         0, 0, 0,
     ]  # fmt: skip
-    (letter,) = await (await on.connection.dead_letters("q.dead")).list()
+    (letter,) = await (await Administration.of(on.connection).dead_letters("q.dead")).list()
     assert (letter.headers["a"], letter.headers[ERROR_TYPE]) == ("b", "ValueError")
     assert bodies(await fetch(source)) == [b"1", b"3"]
 
@@ -242,7 +243,7 @@ async def test_a_dead_letter_survives_the_removal_of_its_queue(on: Kit) -> None:
     await on.sql.execute("delete from streamfw.consumer where queue = 'q.dead'")
     await settle(source, (got[0], DeadLetter("x")), (got[1], ACK))
     await source.flush(now() + 5)
-    assert bodies(await (await on.connection.dead_letters("q.dead")).list()) == [b"1"]  # type: ignore[arg-type]
+    assert bodies(await (await Administration.of(on.connection).dead_letters("q.dead")).list()) == [b"1"]  # type: ignore[arg-type]
     assert await on.count() == 1
 
 

@@ -10,6 +10,7 @@ import asyncpg
 import pytest
 
 from streamfw import App, Attempt, Batch, Message, subscriber
+from streamfw.administration import Administration
 from streamfw.errors import BrokerError, BrokerRefused, LeaseLost
 from streamfw.outcome import ACK, RELEASE, Backoff, DeadLetter, Retry
 from streamfw_postgres import PostgresBroker, Transaction
@@ -155,7 +156,7 @@ async def test_a_constraint_that_fails_at_the_commit_is_the_handlers_failure(on:
     assert await on.locked() == [b"1"]
     assert not await settle(source, (got[0], DeadLetter("twice")))
     await eventually(lambda: _unlocked(on))
-    assert bodies(await (await on.connection.dead_letters("q.dead")).list()) == [b"1"]  # type: ignore[arg-type]
+    assert bodies(await (await Administration.of(on.connection).dead_letters("q.dead")).list()) == [b"1"]  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("statement", ["rollback", "commit"])

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, QueueTable, subscriber
+from streamfw.administration import Administration
 from streamfw.errors import BrokerRefused
 from streamfw_postgres import PostgresBroker, Queue, migrate
 from streamfw_postgres.schema.identifiers import quoted
@@ -141,7 +142,7 @@ async def test_the_ids_in_a_unique_key_are_not_given_again(database):
     async with App(broker=database.dsn).running() as app:
         await app.publish("q", 1)
         await app.publish_unique("q", 2, unique_key="k")
-        assert [queue.waiting for queue in await app.connection().queues()] == [2]
+        assert [queue.waiting for queue in await Administration.of(app.connection()).queues()] == [2]
 
 
 @pytest.mark.usefixtures("migrated")

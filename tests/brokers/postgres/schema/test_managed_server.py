@@ -7,6 +7,7 @@ import asyncpg
 import pytest
 
 from streamfw import App, subscriber
+from streamfw.administration import MessageHistory
 from streamfw.errors import BrokerUnavailable
 from streamfw_postgres import PostgresBroker, Queue, migrate, subscription_checks
 from streamfw_postgres.history.tables import HISTORY
@@ -50,11 +51,11 @@ async def test_a_history_is_kept_and_expires(database, sql, service, options):
     async with App(work, name="default", broker=service.dsn).running() as app:
         await database.administer(PUBLISH)
         await app.publish("jobs", "one", key="a", message_id="new")
-        await eventually(lambda: app.connection().history("jobs"), 60)
+        await eventually(lambda: MessageHistory.of(app.connection()).history("jobs"), 60)
     await sql.execute(OLD_DAYS)
     async with App(work, name="default", broker=service.dsn).running() as app:
         assert await sql.fetchval("select array_agg(message_id) from streamfw.history") == ["new"]
-        assert (await app.connection().status()).queues
+        assert (await app.connection().standard_table.status()).queues
     assert await sql.fetchval("select to_regclass('streamfw.history_20200101')") is None
 
 
@@ -95,5 +96,5 @@ async def test_sessions_of_other_roles_are_named_and_counted(own_postgres, monke
             await other.execute("select from streamfw.message")
             with pytest.raises(BrokerUnavailable, match=rf"pid {other.get_server_pid()} \(unnamed, role 'postgres'\)"):
                 await migrations.apply(on.sql, "streamfw", part, tries=1)
-            assert "role postgres" in (await on.connection.status()).table.held_by
+            assert "role postgres" in (await on.connection.standard_table.status()).table.held_by
     await other.close()

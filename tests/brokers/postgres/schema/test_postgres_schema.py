@@ -10,6 +10,7 @@ from typing import cast
 
 import pytest
 
+from streamfw.administration import Administration
 from streamfw.broker import Settlement, Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.outcome import DeadLetter
@@ -158,8 +159,8 @@ async def test_a_schema_may_have_any_name_that_is_text(database: Postgres, schem
         assert await connection.publish([outgoing("q", b"1")]) == ()
         (delivery,) = await source.fetch(1, 1000)
         assert not await source.settle([Settlement(delivery, DeadLetter("x"))])
-        assert await (await connection.dead_letters("d")).requeue() == 1
-        status = await cast(PostgresConnection, connection).status()
+        assert await (await Administration.of(connection).dead_letters("d")).requeue() == 1
+        status = await cast(PostgresConnection, connection).standard_table.status()
         assert [queue.ready for queue in status.queues if queue.queue == "q"] == [1]
 
 

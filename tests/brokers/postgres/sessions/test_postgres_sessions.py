@@ -11,6 +11,7 @@ import asyncpg
 import pytest
 
 from streamfw import App, Backoff, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, Unavailable
 from streamfw.outcome import ACK, Retry
@@ -204,7 +205,7 @@ async def test_a_transaction_that_the_server_ended_is_a_failed_attempt(
 
 async def _dead(database: Postgres) -> bool:
     async with PostgresBroker(database.dsn).connect() as connection:
-        return len(await (await connection.dead_letters("orders.dead")).list()) == 1
+        return len(await (await Administration.of(connection).dead_letters("orders.dead")).list()) == 1
 
 
 async def test_too_few_connections_are_told_once_at_the_start(

@@ -28,4 +28,4 @@ async def reshard(app: App) -> Sequence[str]:
     built = app.build()
     async with built.brokers["default"].connect() as connection:
         assert isinstance(connection, PostgresConnection)
-        return await connection.reshard([one.subscription for one in built.subscribers])
+        return await connection.slot_commands.reshard([one.subscription for one in built.subscribers])

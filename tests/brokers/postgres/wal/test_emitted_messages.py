@@ -8,6 +8,7 @@ import asyncpg
 import pytest
 
 from streamfw import App, Message, Publisher, UnitConnection, subscriber
+from streamfw.administration import Administration
 from streamfw.component import Component
 from streamfw.errors import BuildError, PublishError, Unroutable
 from streamfw.outbox import Outbox
@@ -164,5 +165,5 @@ async def test_what_another_program_has_written_becomes_a_dead_letter(
         await app.publish("placed", 1)
         await eventually(lambda: received == [1])
         async with PostgresBroker(server.dsn).connect() as connection:
-            (letter,) = await eventually((await connection.dead_letters("outbox.default.dead")).list)
+            (letter,) = await eventually((await Administration.of(connection).dead_letters("outbox.default.dead")).list)
         assert letter.body == b"something else"

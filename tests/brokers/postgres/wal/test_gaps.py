@@ -70,7 +70,7 @@ class Shop:
 
     async def gaps(self):
         async with PostgresBroker(self.url).connect() as connection:
-            return [gap.reason for gap in await connection.gaps()]
+            return [gap.reason for gap in await connection.slot_commands.gaps()]
 
 
 def metric(app, name):

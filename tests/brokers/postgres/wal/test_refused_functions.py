@@ -82,8 +82,8 @@ async def test_changes_capture_and_the_outbox_go_on(server, migrated, sql, caplo
             wanted = {(way, order) for way in ("followed", "captured", "placed")}
             await eventually(lambda wanted=wanted: wanted <= set(seen), 60)
             await eventually(lambda app=app: app.health().ok)
-            assert (await connection.status()).table.version
-            listing = await connection.slot_listing()
+            assert (await connection.standard_table.status()).table.version
+            listing = await connection.slot_commands.slot_listing()
             assert sum(slot.database == server.database for slot in listing.slots) == 3
             assert not listing.gaps
     named = [record.args[1] for record in caplog.records if record.msg.startswith("database %s refuses")]

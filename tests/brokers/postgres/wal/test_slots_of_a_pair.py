@@ -75,7 +75,7 @@ class Shop:
         """Do what ``streamfw postgres wal`` does."""
         subscriptions = [one.subscription for one in app.build().subscribers if one.broker == "db"]
         async with self.broker().connect() as connection:
-            await connection.prepare_log(subscriptions)
+            await connection.slot_commands.prepare_log(subscriptions)
 
 
 async def a_process_is_listed(primary: Node) -> None:

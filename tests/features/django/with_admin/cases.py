@@ -11,6 +11,8 @@ from pathlib import Path
 import django
 import pytest
 
+from streamfw.administration import Administration
+
 django.setup()
 
 from django.contrib.admin.models import LogEntry  # noqa: E402
@@ -74,7 +76,7 @@ def status_of(result):
 
 async def dead_letters(connection):
     """A worker stores a task's failure first, and then the letter that a retry needs."""
-    return await (await connection.dead_letters("tasks.default.default.dead")).list()
+    return await (await Administration.of(connection).dead_letters("tasks.default.default.dead")).list()
 
 
 def test_filters_by_name_state_and_time(ann):

@@ -1,11 +1,12 @@
 import asyncio
 
+from streamfw.contracts.store.marks import MarkStore
 from streamfw_postgres import PostgresBroker
 
 
 async def test_a_locked_mark_delays_no_other_consumer_and_no_renewal(shop):
     async with PostgresBroker(shop.database.dsn, command_timeout=3600).connect() as connection:
-        marks = connection.marks()
+        marks = MarkStore.of(connection).marks()
         await marks.claim("a", ["1"], "me", 60)
         async with shop.sql.transaction():
             await shop.sql.execute("select from streamfw.inbox for update")

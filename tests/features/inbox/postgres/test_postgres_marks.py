@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import pytest
 
 from streamfw.brokerkit.combining import Combined
+from streamfw.contracts.store.marks import MarkStore
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_postgres.inbox.tables import InboxStatements
 from streamfw_postgres.schema.identifiers import with_schema
@@ -20,7 +21,7 @@ from tests.services.postgres import Postgres
 async def test_each_message_is_claimed_by_one_process(database: Postgres) -> None:
     """Also if they ask at the same moment, so that no snapshot shows the claim of the other."""
     async with kit(database) as on, kit(database) as other, kit(database) as third:
-        processes = [one.connection.marks() for one in (on, other, third)]
+        processes = [MarkStore.of(one.connection).marks() for one in (on, other, third)]
         for turn in range(100):
             ids = [f"{turn}-{number}" for number in range(10)]
             taken = await asyncio.gather(*(one.claim("c", ids, str(n), 60) for n, one in enumerate(processes)))
@@ -31,24 +32,24 @@ async def test_each_message_is_claimed_by_one_process(database: Postgres) -> Non
 async def test_an_owner_that_restarts_takes_over_its_claims(database: Postgres) -> None:
     """And one that still runs under this name can claim nothing more."""
     async with kit(database) as before, kit(database) as after, kit(database) as other:
-        old, new = before.connection.marks(), after.connection.marks()
+        old, new = MarkStore.of(before.connection).marks(), MarkStore.of(after.connection).marks()
         await old.own("1/pod-1")
         assert not await old.claim("c", ["a", "b"], "1/pod-1", 600)
         await old.finish("c", ["b"], "1/pod-1")
-        assert (await other.connection.marks().claim("c", ["a"], "x", 60))["a"] > 500
+        assert (await MarkStore.of(other.connection).marks().claim("c", ["a"], "x", 60))["a"] > 500
         await new.own("2/pod-1")
         assert await new.claim("c", ["a", "b"], "2/pod-1", 600) == {"b": 0.0}
         with pytest.raises(BrokerRefused, match="a newer process uses the inbox owner 'pod-1'"):
             await old.claim("c", ["d"], "1/pod-1", 600)
         await old.release("c", ["a"], "1/pod-1")
-        assert await other.connection.marks().claim("c", ["a"], "x", 60), "it belongs to the new process"
+        assert await MarkStore.of(other.connection).marks().claim("c", ["a"], "x", 60), "it belongs to the new process"
         assert await new.prune(0, 100) == 2
         assert not await new.claim("c", ["e"], "2/pod-1", 600), "the owner is not pruned"
 
 
 async def test_concurrent_handlers_share_statements(database: Postgres) -> None:
     async with kit(database) as on:
-        marks = on.connection.marks()
+        marks = MarkStore.of(on.connection).marks()
         await marks.known("c", ["warm"])
         before = on.connection.sent
 
@@ -66,7 +67,7 @@ async def test_concurrent_handlers_share_statements(database: Postgres) -> None:
 async def test_a_lost_claim_only_reads(database: Postgres) -> None:
     """A lock on the row would be written to the log, which every reader of changes then has to read."""
     async with kit(database) as on:
-        marks = on.connection.marks()
+        marks = MarkStore.of(on.connection).marks()
         assert not await marks.claim("c", ["running", "done"], "first", 600)
         await marks.finish("c", ["done"], "first")
         for taken in (
@@ -83,7 +84,7 @@ async def test_a_lost_claim_only_reads(database: Postgres) -> None:
 @pytest.mark.parametrize("name", ["KNOWN", "TAKEN", "CLAIM"])
 async def test_one_plan_serves_all_calls_and_any_size_of_the_table(database: Postgres, name: str) -> None:
     async with kit(database) as on:
-        await on.connection.marks().known("c", ["warm"])
+        await MarkStore.of(on.connection).marks().known("c", ["warm"])
     sql, text = await database.connect(), with_schema(getattr(InboxStatements, name), "streamfw")
     await initialize_session(sql, OWN_SESSION_SETTINGS)
     await sql.execute("vacuum analyze streamfw.inbox")
@@ -101,7 +102,7 @@ async def test_one_plan_serves_all_calls_and_any_size_of_the_table(database: Pos
 
 async def test_a_refused_id_fails_alone(database: Postgres) -> None:
     async with kit(database) as on:
-        marks = on.connection.marks()
+        marks = MarkStore.of(on.connection).marks()
         results = await asyncio.gather(
             *(marks.add("c", [name]) for name in ("a", "b\0", "c", "d")), return_exceptions=True
         )

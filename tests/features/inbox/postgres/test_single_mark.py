@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from streamfw.contracts.store.marks import MarkId
+from streamfw.contracts.store.marks import MarkId, MarkStore
 from streamfw_postgres.inbox.tables import InboxStatements
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.store.scripts import literal, run_script
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("migrated")
 @pytest.fixture
 async def store(database):
     async with kit(database) as on:
-        marks = on.connection.marks()
+        marks = MarkStore.of(on.connection).marks()
         await marks.known("c", ["warm"])
         sql = await database.connect()
         yield marks, sql

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from streamfw.contracts.store.marks import MarkId
+from streamfw.contracts.store.marks import MarkId, MarkStore
 from streamfw_postgres.store.scripts import run_script
 from tests.brokers.postgres.postgres_kit import kit
 
@@ -20,7 +20,7 @@ STORED = """select tags, keep, owner, round(extract(epoch from until - now()) / 
 async def store(database):
     async with kit(database) as on:
         sql = await database.connect()
-        yield on.connection.marks(), sql
+        yield MarkStore.of(on.connection).marks(), sql
         await sql.close()
 
 

@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from streamfw import App, cron, every
+from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.jobs.schedules import Cron, Every
 from streamfw.jobs.schedules.scheduler import Scheduler
 from streamfw.memory.broker import MemoryBroker
@@ -164,7 +165,8 @@ async def test_missed_firings() -> None:
     async with broker.connect() as connection:
         now = datetime.now(UTC).timestamp()
         for name in ("once", "skip", "each"):
-            await connection.fired(f"schedule.shop.{name}", now - 3600 - 120)  # the last one was due 2 minutes ago
+            # The last one was due 2 minutes ago.
+            await ScheduleStore.of(connection).fired(f"schedule.shop.{name}", now - 3600 - 120)
     async with App(once, skip, each, name="shop", broker=broker).running():
         await eventually(lambda: seen == {"once": 1, "skip": 0, "all": 6})
         await asyncio.sleep(0.05)

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from streamfw import App, DeadLetter, subscriber
+from streamfw.administration import Administration
 from streamfw_postgres import QueueTable
 from streamfw_postgres.own_tables.ddl import build_ddl, default_table
 from tests.features.commands.cli_kit import commands_on
@@ -51,7 +52,7 @@ async def test_the_types_of_postgres_come_back_from_a_copied_letter(database, db
     before = await db.fetchval(rows)
     await failed_once(database, db, table, 2)
     async with broker_of(database, routes={"t": table}).connect() as connection:
-        assert await (await connection.dead_letters("t.dead")).requeue() == 2
+        assert await (await Administration.of(connection).dead_letters("t.dead")).requeue() == 2
     assert await db.fetchval(rows) == before
     assert await db.fetchval("select count(*) from streamfw.message") == 0
 

@@ -13,6 +13,7 @@ from streamfw import App, DeadLetter, Retry, Shared, discarding, subscriber
 from streamfw.broker import Subscription
 from streamfw.brokerkit.shared.presence import PresenceReporter
 from streamfw.brokerkit.shared.reader import SharedReader
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.testing.conformance._kit import outgoing
@@ -40,7 +41,8 @@ async def site(kafka, database, migrated):
 
         @asynccontextmanager
         async def reader(name=name, **options):
-            opened = await SharedReader.open(await connection.open_log(Topic(name, **options)), store, "g")
+            log = await connection.open_log(Topic(name, **options))
+            opened = await SharedReader.open(log, JournalStore.of(store), "g")
             try:
                 yield opened
             finally:

@@ -3,6 +3,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from streamfw.brokerkit.shared.reader import SharedReader
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_postgres import Log, PostgresBroker
 from tests.brokers.postgres.conftest import walks_count_as_quick  # noqa: F401
@@ -23,7 +24,7 @@ class Site:
     async def reader(self, group="g", poll=None, **options):
         self.connection = await self.connect(poll=poll)
         log = await self.connection.open_log(Log("jobs", **options))
-        reader, self.table = await SharedReader.open(log, self.connection, group), log.table
+        reader, self.table = await SharedReader.open(log, JournalStore.of(self.connection), group), log.table
         self._stack.push_async_callback(reader.close)
         return reader
 

@@ -6,13 +6,15 @@ from datetime import timedelta
 import pytest
 
 from streamfw import App, Shared, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Settlement, Subscription
 from streamfw.brokerkit.shared import replica, snapshots
 from streamfw.brokerkit.shared.reader import SharedReader
 from streamfw.brokerkit.shared.requests import Renew, Trim
 from streamfw.contracts.logs import ONLY_FOR, Removed, only_for
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerRefused, BrokerUnavailable
-from streamfw.features.sqs.contracts import Definition
+from streamfw.features.sqs.contracts import Definition, SqsStore
 from streamfw.message import Headers
 from streamfw.outcome import ACK
 from streamfw.testing.conformance._kit import outgoing
@@ -88,7 +90,7 @@ async def test_a_waiting_receive_needs_no_poll(site):
     assert (await woken_by(other.finish([first.receipt]))).body == b"a2"
     assert (await woken_by(site.send("b1", delay=0.2))).body == b"b1"
     with pytest.raises(Removed):
-        await woken_by(site.connection.drop_log(site.table))
+        await woken_by(site.connection.log_store.drop_log(site.table))
     for table in ("log", "log_record", "journal", "journal_row", "journal_snapshot", "message"):
         assert await site.sql.fetchval(f"select count(*) from streamfw.{table}") == 0
 
@@ -308,7 +310,7 @@ async def test_behind_a_transaction_pooler_with_a_strict_role(server, request, s
 
         got = [text for some in await asyncio.gather(*map(work, range(3), readers, strict=False)) for text in some]
         assert sorted(map(int, got + await take(readers[0]))) == list(range(45))
-        await site.connection.drop_log(site.table)
+        await site.connection.log_store.drop_log(site.table)
 
 
 async def test_a_busy_publisher_learns_to_append_directly(site):
@@ -317,7 +319,7 @@ async def test_a_busy_publisher_learns_to_append_directly(site):
     assert not await publisher.publish([outgoing("jobs", b"%d" % number) for number in range(7000)])
     stored = await site.sql.fetchval("select array_agg(body order by address) from streamfw.log_record")
     assert list(map(int, stored)) == list(range(7000))
-    await site.connection.drop_log(site.table)
+    await site.connection.log_store.drop_log(site.table)
     assert not await publisher.publish([outgoing("jobs", b"kept")])
     assert await take(await site.reader()) == ["kept"]
 
@@ -336,7 +338,7 @@ async def test_beside_a_queue_and_in_the_administration(site):
     admin = await site.connect()
 
     async def listed():
-        return [(one.group, one.waiting) for one in await admin.queues() if one.name == "jobs"]
+        return [(one.group, one.waiting) for one in await Administration.of(admin).queues() if one.name == "jobs"]
 
     async with App(from_log, from_queue, brokers={"default": site.broker()}).running() as app:
         await app.publish("jobs", 1)
@@ -348,10 +350,10 @@ async def test_beside_a_queue_and_in_the_administration(site):
         await eventually(lambda: -2 in seen and source.gauges()["lag"] == 1)
     assert await listed() == [("queue", 0), ("log", 1)]
     with pytest.raises(BrokerRefused, match="still has groups"):
-        await admin.withdraw("jobs", "streamfw.log")
-    assert await admin.withdraw("jobs", "log") == 1
+        await Administration.of(admin).withdraw("jobs", "streamfw.log")
+    assert await Administration.of(admin).withdraw("jobs", "log") == 1
     assert await listed() == [("queue", 0), ("streamfw.log", 2)]
-    assert await admin.withdraw("jobs", "streamfw.log") == 2
+    assert await Administration.of(admin).withdraw("jobs", "streamfw.log") == 2
     assert await listed() == [("queue", 0)]
 
 
@@ -376,20 +378,20 @@ async def test_a_group_is_a_queue_or_shared(site):
     with pytest.raises(BrokerRefused, match="reads a log table"):
         await admin.open(Subscription("jobs", "g"))
     with pytest.raises(BrokerRefused, match="still reads"):
-        await admin.withdraw("jobs", "g")
-    assert [(one.consumers, one.unread) for one in await admin.queues()] == [(1, 0)]
+        await Administration.of(admin).withdraw("jobs", "g")
+    assert [(one.consumers, one.unread) for one in await Administration.of(admin).queues()] == [(1, 0)]
     await source.close()
-    assert await admin.withdraw("jobs", "g") == 5
+    assert await Administration.of(admin).withdraw("jobs", "g") == 5
     with pytest.raises(BrokerRefused, match=r"was forgotten \(1\)"):  # the delayed message has not reached the log yet
         await admin.open(Subscription("jobs", "g"))
     await site.sql.execute("select streamfw.register_group('jobs', 'g')")
     with pytest.raises(BrokerRefused, match="streamfw forget jobs --group g"):
         await admin.open(shared)
     with pytest.raises(BrokerRefused, match="is a log"):
-        await admin.dead_letters("jobs")
-    await admin.open_journal(site.table.identity, "g")  # as an earlier release leaves it
-    assert [(one.group, one.waiting) for one in await admin.queues()] == [("g", 0), ("g (log)", 5)]
-    assert [await admin.withdraw("jobs", group) for group in ("g (log)", "g")] == [6, 0]
+        await Administration.of(admin).dead_letters("jobs")
+    await JournalStore.of(admin).open_journal(site.table.identity, "g")  # as an earlier release leaves it
+    assert [(one.group, one.waiting) for one in await Administration.of(admin).queues()] == [("g", 0), ("g (log)", 5)]
+    assert [await Administration.of(admin).withdraw("jobs", group) for group in ("g (log)", "g")] == [6, 0]
     await site.send("new")
     assert await take(await site.reader()) == ["new"]
 
@@ -544,7 +546,7 @@ async def test_a_success_from_before_a_restore_does_not_finish_a_new_message(sit
 
 async def test_a_forgotten_group_obeys_a_later_start(site):
     await (await site.reader()).close()
-    await site.connection.withdraw("jobs", "g")
+    await Administration.of(site.connection).withdraw("jobs", "g")
     await site.send("a1")
     reader = await site.reader(start="latest")
     await site.send("a2")
@@ -553,16 +555,19 @@ async def test_a_forgotten_group_obeys_a_later_start(site):
 
 async def test_the_group_of_an_sqs_queue_is_not_forgotten(site):
     admin = await site.connect()
-    await (await admin.sqs_catalog()).create("jobs", Definition(b"secret", {}, {}), None, 0)
+    await (await SqsStore.of(admin).sqs_catalog()).create("jobs", Definition(b"secret", {}, {}), None, 0)
     with pytest.raises(BrokerRefused, match=r"is an SQS queue.*PurgeQueue"):
-        await admin.withdraw("jobs", "sqs")
-    assert [(one.group, one.consumers, one.unread) for one in await admin.queues()] == [("sqs", None, None)]
+        await Administration.of(admin).withdraw("jobs", "sqs")
+    assert [(one.group, one.consumers, one.unread) for one in await Administration.of(admin).queues()] == [
+        ("sqs", None, None)
+    ]
 
 
 async def test_a_locked_log_or_journal_holds_up_no_queue(site):
     await site.reader()
     connection = await site.connect(command_timeout=120)
-    readers = [await SharedReader.open(await connection.open_log(Log("jobs")), connection, str(n)) for n in range(6)]
+    store = JournalStore.of(connection)
+    readers = [await SharedReader.open(await connection.open_log(Log("jobs")), store, str(n)) for n in range(6)]
     queue = await connection.open(Subscription("jobs", "queue"))
     async with site.sql.transaction():
         await site.sql.execute(f"lock table streamfw.journal_row; select streamfw.log_locked({site.table.id})")

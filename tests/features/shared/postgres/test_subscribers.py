@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from streamfw import App, Message, Shared, discarding
+from streamfw.administration import Administration
 from streamfw.broker import Subscription
 from streamfw.brokerkit.shared.requests import SetAttempts
 from streamfw.brokerkit.suspects import ALONE
@@ -64,7 +65,7 @@ async def test_a_message_that_has_died_alone_ends_without_its_handler(site, capl
 
     async with app.running():
         await eventually(lambda: is_empty(reader))
-    letters = await (await site.connection.dead_letters("jobs.dead")).list()
+    letters = await (await Administration.of(site.connection).dead_letters("jobs.dead")).list()
     assert handled == [b"other"]
     if dead_letter is None:
         assert not letters and "is discarded, because dead_letter=None" in caplog.text

@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import asyncpg
 import pytest
 
+from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.outcome import ACK
@@ -106,7 +107,7 @@ async def test_a_handler_that_sets_its_isolation_turns_off_only_the_guard_of_its
 async def test_a_transaction_holds_its_rows_and_its_commit_closes_them(database, migrated):
     async with kit(database) as on:
         source = await on.open("q", transactional=True)
-        marks = on.connection.marks()
+        marks = MarkStore.of(on.connection).marks()
         await marks.known("billing", [])
         for ids, is_marked in (("a", False), ("b", True), ("cd", False), ("ef", True)):
             await on.publish("q", *map(str.encode, ids))

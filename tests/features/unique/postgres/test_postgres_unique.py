@@ -9,6 +9,7 @@ import asyncpg
 import pytest
 
 from streamfw import App, Retry, subscriber
+from streamfw.administration import Administration
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, Rejected
 from streamfw_postgres import PostgresBroker, migrate
@@ -44,7 +45,7 @@ async def test_a_group_that_is_done_gets_the_replacement_too(broker: PostgresBro
         await eventually(lambda: seen == [("fast", 1)])
         assert (await app.publish_unique("q", 2, "key", if_waiting="replace")).how == "replaced"
         await eventually(lambda: seen == [("fast", 1), ("fast", 2)])
-        waiting = await app.connection().peek(Subscription("q", "slow"))
+        waiting = await Administration.of(app.connection()).peek(Subscription("q", "slow"))
         assert [message.body for message in waiting] == [b"2"]
 
 
