@@ -81,13 +81,13 @@ class Steps:
 CURRENT_STEPS: Final[ContextVar[Steps | None]] = ContextVar("streamfw_steps")
 
 
-class SharedTurn:
-    """The turn of one message in a transaction that several messages share."""
+class SharedCall:
+    """The call of one message's handler in a transaction that several messages share."""
 
     is_over = False
 
 
-CURRENT_TURN: Final[ContextVar[SharedTurn]] = ContextVar("streamfw_shared_turn")
+CURRENT_SHARED_CALL: Final[ContextVar[SharedCall]] = ContextVar("streamfw_shared_turn")
 """Set only in shared transactions. It tells a task that has outlived its handler from the handler that runs now."""
 
 
