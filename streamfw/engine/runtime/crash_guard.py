@@ -173,7 +173,7 @@ class CrashGuard:
     def _active_count(self) -> int:
         """The number of unsettled deliveries that do not wait for a retry, a limit or a route for their dead letter."""
         parts = self._parts
-        return parts.budget.in_flight - parts.lanes.held - parts.settler.stuck_letters
+        return parts.budget.in_flight - parts.lanes.held - parts.settler.dead_letters.stuck_count
 
     async def wait_for_room(self, limit: int) -> int:
         """Return how many of `limit` messages can start at once. If that is none, wait a moment first."""

@@ -109,6 +109,23 @@ class FetchBudget:
         self.in_flight += count
         self._counters.fetched += count
 
+    def may_delay_settling(self, count: int) -> bool:
+        """Return whether the settler may delay `count` settlements to collect a larger group.
+
+        It may if they are less than a quarter of the prefetch, and no worker lacks work.
+        """
+        return count * 4 < self.prefetch.size and not self._queue.is_starved
+
+    def record_settled(self, count: int, not_acked: int) -> None:
+        """Count a settled group, of which `not_acked` were no acknowledgements, and free its share of the budget."""
+        self._counters.settled += count
+        self._counters.acked += count - not_acked
+        if count > not_acked and STARTING_HANDLERS in self._troubles:
+            self._troubles.record(STARTING_HANDLERS, None)  # A message has succeeded, so handlers start again.
+        if "releasing lanes" in self.block_reasons and not self._settler.has_pending_release:
+            self.unblock("releasing lanes")
+        self.remove_in_flight(count)
+
     def remove_in_flight(self, count: int) -> None:
         """Count deliveries that have left the pump, and wake the fetcher if it may fetch now."""
         self.in_flight -= count
@@ -200,9 +217,9 @@ class FetchBudget:
         """
         if held >= self._plan.held:
             return 0
-        # `stuck_letters` counts the deliveries whose dead letters cannot be published at present. Like held deliveries,
-        # they count only against the limit on bytes.
-        set_aside = held + self._settler.stuck_letters
+        # Deliveries whose dead letters cannot be published at present count only against the limit on bytes, like held
+        # ones.
+        set_aside = held + self._settler.dead_letters.stuck_count
         free = self.prefetch.free_capacity(self.in_flight - set_aside, set_aside)
         if free <= 0:
             return 0

@@ -9,7 +9,7 @@ outcome comes to `OutcomeDispatcher.dispatch`, which has one branch for each:
 - `Release`: streamfw has cancelled its handler, or its transaction broke. It runs again here after a short delay.
 - `Retry`: the source delivers the message again later. If the source cannot do that, the delivery waits for a timer in
   this process; see `LocalRetries`.
-- `DeadLetter`: the source moves the message. If the source cannot do that, the settler publishes a copy.
+- `DeadLetter`: the source moves the message. If the source cannot do that, `DeadLetterPublisher` publishes a copy.
 - `Drop`: the settler has the source remove the message.
 
 `NotYet` and `NotBegun` are kinds of `Release`, and none of the three counts an attempt.
@@ -206,7 +206,7 @@ class OutcomeDispatcher:
     # -- outcomes that end a message
 
     def _dead_letter(self, delivery: Delivery, outcome: DeadLetter, server_rejects: bool) -> None:
-        """Leave a dead letter to the broker if it can make one. Otherwise the settler publishes a copy."""
+        """Leave a dead letter to the broker if it can make one. Otherwise publish a copy."""
         # For an `on_dead_letter=` handler, a dead letter without a reason stands for a success. So give it a reason.
         if self._plan.subscription.letters_of is not None and not outcome.reason:
             outcome = DeadLetter("it gave no reason")
@@ -215,7 +215,7 @@ class OutcomeDispatcher:
         if self._plan.capabilities.dead_letter or server_rejects:
             self._settler.add(delivery, outcome)
         else:
-            self._settler.publish_dead_letter(delivery, outcome)
+            self._settler.dead_letters.publish(delivery, outcome)
 
     def _can_server_reject(self, delivery: Delivery) -> bool:
         """Return whether the server can carry out a `Reject` by its own rules.

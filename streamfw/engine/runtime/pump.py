@@ -186,7 +186,7 @@ class Pump:
         if self._crash_guard is not None:
             self._crash_guard.start()
         self._lifecycle.spawn("fetching", self._fetcher.run(self._crash_guard))
-        self._lifecycle.spawn("settling", self.settler.run(self.source))
+        self._lifecycle.spawn("settling", self.settler.run(self.source, self.budget))
 
     def fail(self, error: BaseException) -> None:
         """End the subscriber because of an error."""

@@ -91,11 +91,11 @@ class PumpController:
 
     @property
     def on_idle(self) -> Callable[[], object] | None:
-        return self._parts.on_idle
+        return self._parts.worker_pool.on_idle
 
     @on_idle.setter
     def on_idle(self, callback: Callable[[], object] | None) -> None:
-        self._parts.on_idle = callback
+        self._parts.worker_pool.on_idle = callback
 
     # -- queries
 
@@ -112,7 +112,7 @@ class PumpController:
     @property
     def stuck_letters(self) -> int:
         """The number of deliveries that stay unsettled, because their dead letters cannot be published."""
-        return self._parts.settler.stuck_letters
+        return self._parts.settler.dead_letters.stuck_count
 
     @property
     def has_idle_worker(self) -> bool:

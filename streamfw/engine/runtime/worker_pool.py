@@ -65,7 +65,7 @@ class PoolCallbacks(msgspec.Struct, frozen=True):
 
     - `dispatch`: carries out any outcome but `ACK`; see `OutcomeDispatcher.dispatch`.
     - `forget_lost`: a delivery was lost before its handler started.
-    - `on_worker_idle`: a worker has nothing to do.
+    - `wake_fetcher`: a worker has nothing to do, which may allow a fetch.
     - `fail`: an error ends the subscriber.
     - `warn`: logs a warning.
     - `is_loop_closing`: returns whether the event loop is shutting down.
@@ -73,7 +73,7 @@ class PoolCallbacks(msgspec.Struct, frozen=True):
 
     dispatch: Callable[[Delivery, Outcome], LaneUse]
     forget_lost: Callable[[Delivery], None]
-    on_worker_idle: Callable[[], None]
+    wake_fetcher: Callable[[], None]
     fail: Callable[[BaseException], None]
     warn: Callable[[str], None]
     is_loop_closing: Callable[[], bool]
@@ -107,6 +107,7 @@ class WorkerPool:
         # The tasks:
         self.workers = queue.workers  # the state of each worker
         self.idle_waiters: set[Signal] = set()  # each is set when no worker is busy
+        self.on_idle: Callable[[], object] | None = None  # the source's `PumpControl.on_idle`; called once
         self.replaced = 0  # the number of tasks that were replaced
         self.isolates_contexts = False  # each message gets its own context, because a handler has leaked variables
 
@@ -167,7 +168,7 @@ class WorkerPool:
                 if queue.is_closed:
                     return
                 snapshot = None  # an idle worker keeps no body in memory
-                self._callbacks.on_worker_idle()
+                self.report_idle_worker()
                 self.notify_if_idle()
                 await queue.wait_for_messages()
                 now = self._start_as_spare()
@@ -192,6 +193,14 @@ class WorkerPool:
             now = self.clock()
             if now > self._slices.ends_at:
                 now = await self._slices.end(worker)
+
+    def report_idle_worker(self) -> None:
+        """Tell the settler, the fetcher and the source that a worker has nothing to do."""
+        self._settler.hurry()
+        self._callbacks.wake_fetcher()
+        if self.on_idle is not None:
+            self.on_idle()
+            self.on_idle = None
 
     def _start_as_spare(self) -> float:
         """Wake the next spare worker if there is work for two. Return the current time."""

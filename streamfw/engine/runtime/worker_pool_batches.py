@@ -85,7 +85,7 @@ class BatchWorkerPool(WorkerPool):
             while not queue.ready or (queue.quota_member is not None and not queue.request_turn()):
                 if queue.is_closed:
                     return
-                self._callbacks.on_worker_idle()
+                self.report_idle_worker()
                 self.notify_if_idle()
                 await queue.wait_for_messages()
 
@@ -206,7 +206,7 @@ class BatchWorkerPool(WorkerPool):
                 seconds_left = deadline - loop.time()
                 if seconds_left <= 0:
                     return
-                self._callbacks.on_worker_idle()  # let more be fetched
+                self.report_idle_worker()  # let more be fetched
                 await woken.wait_for(seconds_left)
                 self._collect(messages)
         finally:

@@ -217,7 +217,7 @@ async def test_a_delivery_is_at_work_while_its_job_record_is_stored():
             await stored.wait()
 
     async with pumping(recorder([], None), source, start=False) as rig:
-        rig.pump.settler._recorder = SlowRecorder()
+        rig.pump.plan.recorder = SlowRecorder()
         rig.pump.start()
         await storing.wait()
         positions = [one.position for one in rig.pump.control.at_work()]
