@@ -2,8 +2,9 @@
 
 They share one `Reachability` for each broker, which has two purposes:
 
-- It ends backoffs early. Each subscriber and publisher retries with a backoff of up to 30 seconds. After an outage, the
-  first success ends the waits of all others. So the whole app works again soon after the server does.
+- It ends backoffs early. A subscriber retries its fetches, settlements and dead letters with a backoff of up to 30
+  seconds. After an outage, the first success of a subscriber or a publish ends all these waits. So the whole app works
+  again soon after the server does.
 - It makes health fail while publishes keep failing.
 """
 
