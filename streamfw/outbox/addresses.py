@@ -1,8 +1,7 @@
 """Finds the addresses under which the store may hold the delayed and unique messages for a broker.
 
-The app's database, its *store*, keeps such messages until a *relay* forwards them to their broker. The id and the
-unique key of a stored message contain a hash of the broker's address, so that apps with different brokers do not
-collide.
+The id and the unique key of a stored message contain a hash of the broker's address, so that apps with different
+brokers do not collide.
 
 But one broker can have several addresses. For example, a deploy changes ``kafka://a`` to ``kafka://a,b``. The function
 `serves` treats those as the same broker, but their hashes differ. So this module lists all addresses that `serves`

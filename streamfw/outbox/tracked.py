@@ -15,11 +15,11 @@ Theory of operation
 
 The terms of the code:
 
-- The *store* is the database that keeps the messages. A *row* is a stored message: an `Outgoing` if it comes straight
-  from a publish, and a `Message` if it was read back from the store.
-- A row is *due* when it has gone unacknowledged for `again` seconds. Its *receipt* identifies it in the store.
-- Each send carries a *label* in a header, by which a subscriber tells copies apart. Only a *prompt* first send has
-  none. It is too young to have a copy, so an unordered subscriber can skip the look-up in the store.
+- A *row* is a stored message: an `Outgoing` if it comes straight from a publish, and a `Message` if it was read back
+  from the store.
+- A row becomes due when it has gone unacknowledged for `again` seconds. Its *receipt* identifies it in the store.
+- Each send carries its label in a header. Only a *prompt* first send has none. It is too young to have a copy, so an
+  unordered subscriber can skip the look-up in the store.
 - Several apps may share the store. Due rows that no running app sends are *strays*.
 
 Each broker has a sending loop with a `_BrokerState`. The subscriber's side is in `Acknowledger`.

@@ -6,9 +6,7 @@ The app runs unchanged, so the recorders attach to its objects from outside:
 - One `PublishRecorder` patches the publishing methods of all connections and transactions. Tests read its messages as
   `Published`.
 
-A *pump* is the loop of one subscriber, which fetches messages and runs their handlers. A *switch* is a subscriber that
-passes each message to one of several handlers, its *cases*. In this module, `who` is how a test names a subscriber or a
-case: by its handler function, its switch or a name.
+In this module, `who` is how a test names a subscriber or a case: by its handler function, its switch or a name.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """The harness of the promise tests, which check a broker's guarantees with real processes that are stopped and killed.
 
-A *promise* is a guarantee that `PROMISES` lists, such as "delivery" (at least once). A broker may declare an exemption
-from a promise, which names here call an "exception". A *cell* is one test on one broker, either ordered by key or
-unordered.
+A broker may declare an exemption from a promise, which names here call an "exception". A *cell* is one test on one
+broker, either ordered by key or unordered.
 
 A test uses its `Cell` in four steps:
-- It starts worker processes (*replicas*). Each runs a `ProcessPlan`, the description of its app.
+- It starts worker processes, its replicas. Each runs a `ProcessPlan`, the description of its app.
 - It publishes messages (`Item`). The `act` of an item says what its handler does. For example, "hold pass" blocks at
   the first delivery, and returns at the second.
 - It stops or kills processes, and waits for the effects. The handlers record each step in the `Ledger`, a file that the
@@ -204,7 +203,7 @@ class Cell(ABC):
     def open_gate(self) -> None:
         """Let the handlers of "hold" items return, and make "kill" items harmless.
 
-        The *gate* is a file, whose existence the handlers in all processes check.
+        The gate is a file, whose existence the handlers in all processes check.
         """
         (self.site.directory / "open").touch()
 

@@ -1,13 +1,12 @@
-"""Conformance tests of the optional contracts of a store, which is a broker that keeps state for an app.
+"""Conformance tests of the optional contracts of a store.
 
 The tests call the connection directly, without an app. A broker that lacks a contract must refuse it. The contracts:
-- `MarkStore`: a *mark* records that a consumer has handled a message id, so that the inbox skips duplicates. A *claim*
-  is a mark of unfinished work, with an owner and a lease in seconds.
-- `TrackedStore`: keeps a copy of each published message until it is acknowledged. A copy is *due* when it should be
+- `MarkStore`: keeps the marks of an inbox. A claim is a mark of unfinished work, with an owner and a lease in seconds.
+- `TrackedStore`: keeps a copy of each published message until it is acknowledged, and returns those that are due to be
   published again.
 - `RateStore`: shares a rate limit between processes.
 - `ScheduleStore`: lets only one process fire a schedule.
-- `RelayStore`: lists the *relays*, which forward the rows of an outbox to their brokers.
+- `RelayStore`: lists the relays of an outbox.
 
 3600 seconds stand for a time that outlasts the test. A transaction commits only with ``finish(ACK)``, and is otherwise
 rolled back.
@@ -229,8 +228,7 @@ class ContractsConformance(StoreKit):
     async def test_one_relay_has_the_turn_at_held_rows(
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
-        """Only one relay at a time works on the *held* rows, which relays have set aside because they cannot forward
-        them yet.
+        """Only one relay at a time works on the rows that are set aside.
 
         ``take_turn(name, token, seconds)`` takes a lock for the owner `token`, and releases it with 0 seconds. The
         tokens 1 and 3 stand for two relays.
