@@ -41,6 +41,6 @@ class PostgresCrashStore(CrashStore):
         self._access.check_open()
         recovered = [None if record is None else record.recovered for record in changes.values()]
         attempts = [None if record is None else record.attempt for record in changes.values()]
-        connection = self._access.new_shared("counting crashes")  # one per call, so subscribers do not take turns
+        connection = self._access.new_shared("counting crashes")  # one per call, so none waits for another
         rows = await connection.fetch(self._sql, scope, list(changes), recovered, attempts)
         return [StoredCrashRecord(*row) for row in rows]

@@ -82,9 +82,9 @@ def group_by_error(letters: Iterable[Message]) -> list[ErrorGroup]:
         by_failure.setdefault((error_type, place, pattern, origin_of(letter)), []).append(letter)
     groups = [
         ErrorGroup(
-            link_digest(error_type, place, pattern, origin), error_type, place, _common_error(members), origin, members
+            link_digest(error_type, place, pattern, origin), error_type, place, _common_error(grouped), origin, grouped
         )
-        for (error_type, place, pattern, origin), members in by_failure.items()
+        for (error_type, place, pattern, origin), grouped in by_failure.items()
     ]
     return sorted(groups, key=lambda group: -len(group.letters))
 

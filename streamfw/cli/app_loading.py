@@ -49,21 +49,21 @@ def django_tasks_app() -> str | None:
     return DJANGO_TASKS_APP if has_tasks() else None
 
 
-def app_name_or_default(target: str | None, option: str = "", *, url: str | None = None) -> str:
-    """Return `target`, or else `django_tasks_app`. Raises `typer.BadParameter` if there is neither.
+def app_name_or_default(given: str | None, option: str = "", *, url: str | None = None) -> str:
+    """Return `given`, or else `django_tasks_app`. Raises `typer.BadParameter` if there is neither.
 
     `option` is the option that names the app, if the command does not take the app as an argument. `url` is
     the value of ``--broker``. Raises `CommandError` if that has overridden ``STREAMFW_APP``.
     """
-    if target is None and url is not None and (overridden := strip_quotes(os.environ.get(APP_VARIABLE, ""))):
+    if given is None and url is not None and (overridden := strip_quotes(os.environ.get(APP_VARIABLE, ""))):
         words = f"{option} {overridden}".strip()
         raise CommandError(
             f"{APP_VARIABLE} does not count beside --broker, because the app may have further databases. To use them "
             f"with that broker, add {words}"
         )
-    if target is None:
+    if given is None:
         _prepare_imports()  # shows an error in Django's settings
-    if (app_name := target or django_tasks_app()) is None:
+    if (app_name := given or django_tasks_app()) is None:
         example = f"{option} shop:app".strip()
         raise typer.BadParameter(
             f"name the app, as in {example}, or set {APP_VARIABLE}. Only a Django project with our backend in TASKS "
@@ -73,8 +73,8 @@ def app_name_or_default(target: str | None, option: str = "", *, url: str | None
     return app_name
 
 
-def load_app(target: str, config: Path | None = None) -> App:
-    """Return the app that `target` names: ``module:app``, ``package.module:holder.app``, or a function that returns it.
+def load_app(app_name: str, config: Path | None = None) -> App:
+    """Return the app with this name: ``module:app``, ``package.module:holder.app``, or a function that returns it.
 
     The module may be in the working directory. `config`: the configuration file, which overrides the app's own.
 
@@ -84,9 +84,9 @@ def load_app(target: str, config: Path | None = None) -> App:
         # Also in the environment, for modules that read it themselves, and for child processes.
         os.environ[CONFIG_VARIABLE] = str(config)
     try:
-        app = _find_app(target)
+        app = _find_app(app_name)
     except CommandError as error:
-        if is_named_by_variable(target):  # The command line does not show where this name comes from.
+        if is_named_by_variable(app_name):  # The command line does not show where this name comes from.
             raise CommandError(f"{APP_VARIABLE}: {error}") from error.__cause__
         raise
     if config is not None:
@@ -95,27 +95,27 @@ def load_app(target: str, config: Path | None = None) -> App:
     return app
 
 
-def is_named_by_variable(target: str | None) -> bool:
-    """Return whether `target` is the app that ``STREAMFW_APP`` names."""
-    return target == strip_quotes(os.environ.get(APP_VARIABLE, ""))
+def is_named_by_variable(app_name: str | None) -> bool:
+    """Return whether `app_name` is the app that ``STREAMFW_APP`` names."""
+    return app_name == strip_quotes(os.environ.get(APP_VARIABLE, ""))
 
 
-def _find_app(target: str) -> App:
-    module_name, _, attribute = target.partition(":")
+def _find_app(app_name: str) -> App:
+    module_name, _, attribute = app_name.partition(":")
     _prepare_imports()
     if module_name.endswith(".py") or "/" in module_name or os.sep in module_name:
-        raise CommandError(f"{target!r} is a path; {_advice_for_path(Path(module_name), attribute)}")
+        raise CommandError(f"{app_name!r} is a path; {_advice_for_path(Path(module_name), attribute)}")
     if not all(part.isidentifier() for part in module_name.split(".")):
-        raise CommandError(f"{target!r} is not of the form module:app")
+        raise CommandError(f"{app_name!r} is not of the form module:app")
     module = _import_module(module_name)
     if not attribute:
-        raise CommandError(f"{target!r} names a module; name the app in it, too{_app_examples(module_name, module)}")
+        raise CommandError(f"{app_name!r} names a module; name the app in it, too{_app_examples(module_name, module)}")
     return _resolve_app(module_name, module, attribute)
 
 
-def load_app_to_inspect(target: str) -> App:
+def load_app_to_inspect(app_name: str) -> App:
     """Like `load_app`, for a command that inspects the app or moves its data. See `ignoring_refusals`."""
-    return ignoring_refusals(load_app(target))
+    return ignoring_refusals(load_app(app_name))
 
 
 def ignoring_refusals(app: App) -> App:
@@ -250,7 +250,7 @@ def _resolve_app(module_name: str, module: ModuleType, attribute: str) -> App:
     return value
 
 
-def _call_factory(target: str, factory: Callable[[], object]) -> object:
+def _call_factory(app_name: str, factory: Callable[[], object]) -> object:
     """Call a function that creates the app."""
     parameters = [
         parameter
@@ -259,13 +259,13 @@ def _call_factory(target: str, factory: Callable[[], object]) -> object:
     ]
     required = [parameter.name for parameter in parameters if parameter.default is parameter.empty]
     if required:
-        raise CommandError(f"{target} needs arguments ({', '.join(required)}), so it cannot create the app")
+        raise CommandError(f"{app_name} needs arguments ({', '.join(required)}), so it cannot create the app")
     try:
         return factory()
     except StreamError:
         raise
     except (Exception, SystemExit) as error:
-        raise CommandError(_describe_import_error(target, error).replace("importing", "calling", 1)) from error
+        raise CommandError(_describe_import_error(app_name, error).replace("importing", "calling", 1)) from error
 
 
 def _describe_apps(attribute: str, apps: Sequence[str]) -> str:

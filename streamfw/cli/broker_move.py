@@ -1,6 +1,6 @@
 """Shows which subscribers of an app could run on another broker, and what would change for them.
 
-This is the output of ``streamfw check --broker``. `current` stands for the app as it is configured, and `target` for
+This is the output of ``streamfw check --broker``. `current` stands for the app as it is configured, and `proposed` for
 the app with the other broker as its default. `show_moves` prints four parts:
 1. The calls that would mean something else, without any error.
 2. A verdict for each subscriber: could it move?
@@ -39,16 +39,16 @@ _DECLARED_TEXT = "declared by the broker"
 
 
 def show_moves(
-    current_app: Built, target_app: Built | list[Exception], url: str, broker: Broker | None, store: str | None
+    current_app: Built, proposed_app: Built | list[Exception], url: str, broker: Broker | None, store: str | None
 ) -> None:
     """Show which subscribers could run on `broker`, and all that would differ. `url` contains no password.
 
-    `target_app`: the app built on that broker, or the errors. `broker` is None if it could not be created. `store`: the
-    app's setting.
+    `proposed_app`: the app built on that broker, or the errors. `broker` is None if it could not be created. `store`:
+    the app's setting.
     """
-    errors = [] if isinstance(target_app, Built) else target_app
+    errors = [] if isinstance(proposed_app, Built) else proposed_app
     configured_store = store
-    store = target_app.store if isinstance(target_app, Built) else store  # the name that the build has resolved
+    store = proposed_app.store if isinstance(proposed_app, Built) else store  # the name that the build has resolved
     subscribers = [subscriber for subscriber in current_app.declared() if not subscriber.internal]
     uses = FeatureUses(
         getattr(handler.declaration.handler, "__module__", "")
@@ -61,19 +61,19 @@ def show_moves(
         if "default" in current_app.brokers
         else {}
     )
-    target_providers = (
+    proposed_providers = (
         current_providers if broker is None else feature_providers(broker, store not in (None, "default"))
     )
     if broker is None or "default" not in current_app.brokers:  # there are no two brokers to compare
-        _show_verdicts(subscribers, errors, target_providers, uses, url)
+        _show_verdicts(subscribers, errors, proposed_providers, uses, url)
         return
 
     moving = [subscriber for subscriber in subscribers if subscriber.broker == "default"]
     _show_semantic_changes(semantic_changes(*_broker_setups(current_app, broker, configured_store), moving, uses), url)
-    _show_verdicts(subscribers, errors, target_providers, uses, url)
-    _show_feature_changes(current_providers, target_providers, feature_providers(broker, True), uses, url)
+    _show_verdicts(subscribers, errors, proposed_providers, uses, url)
+    _show_feature_changes(current_providers, proposed_providers, feature_providers(broker, True), uses, url)
     _show_guarantee_changes(
-        current_app, target_app.declared() if isinstance(target_app, Built) else (), broker, url, store
+        current_app, proposed_app.declared() if isinstance(proposed_app, Built) else (), broker, url, store
     )
     if not same_broker(broker.address(), current_app.brokers["default"].address()):
         say("\nWaiting messages, retries and dead letters do not move with the URL.")
@@ -105,17 +105,19 @@ def _show_semantic_changes(changes: Sequence[SemanticChange], url: str) -> None:
 def _show_verdicts(
     subscribers: Sequence[BuiltSubscriber],
     errors: Sequence[Exception],
-    target_providers: Mapping[str, str],
+    proposed_providers: Mapping[str, str],
     uses: FeatureUses,
     url: str,
 ) -> None:
-    """Show whether each subscriber could move. `target_providers`: the provider of each feature after the move."""
+    """Show whether each subscriber could move. `proposed_providers`: the provider of each feature after the move."""
     failed_before_build = any(not isinstance(error, BuildError) for error in errors)  # such as a wrong URL
     output = table("handler", "source", "could move", "why", title=f"Moving to {url}")
     for subscriber in subscribers:
         names = [getattr(handler.declaration.handler, "__name__", "") for handler in subscriber.handlers]
         used = {feature: location for name in names for feature, location in uses.used_by(name).items()}
-        refused = {feature: location for feature, location in used.items() if target_providers.get(feature) == REFUSED}
+        refused = {
+            feature: location for feature, location in used.items() if proposed_providers.get(feature) == REFUSED
+        }
         output.add_row(
             handler_of(subscriber),
             source_of(subscriber),
@@ -163,7 +165,7 @@ def _without_location(error: Exception, where: str) -> str:
 
 
 def _show_feature_changes(
-    current: Mapping[str, str], target: Mapping[str, str], with_store: Mapping[str, str], uses: FeatureUses, url: str
+    current: Mapping[str, str], proposed: Mapping[str, str], with_store: Mapping[str, str], uses: FeatureUses, url: str
 ) -> None:
     """Show the features of calls that would have another provider, or none.
 
@@ -171,28 +173,28 @@ def _show_feature_changes(
     """
     # A refused feature matters only if the code uses it.
     used = [feature for feature, provider in current.items() if provider != REFUSED or uses.locations[feature]]
-    changed = [feature for feature in used if target[feature] != current[feature] or target[feature] == REFUSED]
+    changed = [feature for feature in used if proposed[feature] != current[feature] or proposed[feature] == REFUSED]
     if not changed:
         return
     say("Calls that the build cannot check: 'yes' holds only if the service makes none that is refused", "bold")
     output = table("", "now", f"on {url}", "seen in the source")
     for feature in changed:
-        target_text = _PROVIDER_TEXTS[target[feature]]
-        if target[feature] == REFUSED != with_store[feature]:  # refused, but a store would supply it
-            target_text += "; the setting `store` supplies it"
+        proposed_text = _PROVIDER_TEXTS[proposed[feature]]
+        if proposed[feature] == REFUSED != with_store[feature]:  # refused, but a store would supply it
+            proposed_text += "; the setting `store` supplies it"
         output.add_row(
             feature,
             _PROVIDER_TEXTS[current[feature]],
-            target_text,
+            proposed_text,
             ", ".join(uses.locations[feature][:5]) or "not found",
         )
     console().print(output)
 
 
 def _show_guarantee_changes(
-    current_app: Built, moved: Sequence[BuiltSubscriber], target: Broker, url: str, store: str | None
+    current_app: Built, moved: Sequence[BuiltSubscriber], proposed: Broker, url: str, store: str | None
 ) -> None:
-    """Show the guarantees that would differ on `target`.
+    """Show the guarantees that would differ on `proposed`.
 
     `moved`: the subscribers as built there, if that has worked.
     """
@@ -213,14 +215,18 @@ def _show_guarantee_changes(
             say(f"{handler_of(subscriber)} would read its table in the store {store!r}, unless {url} has that table.")
             continue
         if moved_subscriber is not None:
-            target_guarantees = _guarantees_on(moved_subscriber, target, store)
-        # The app cannot be built on the target. For a plain name, the guarantees can still be derived.
+            proposed_guarantees = _guarantees_on(moved_subscriber, proposed, store)
+        # The app cannot be built on that broker. For a plain name, the guarantees can still be derived.
         elif isinstance(subscriber.declaration.source, str):
-            target_guarantees = _guarantees_without_build(subscriber, {**current_app.brokers, "default": target}, store)
+            proposed_guarantees = _guarantees_without_build(
+                subscriber, {**current_app.brokers, "default": proposed}, store
+            )
         else:
             continue
         current_guarantees = _guarantees_on(subscriber, current_app.brokers["default"], current_app.store)
-        changes_by_handler.append((handler_of(subscriber), _changed_guarantees(current_guarantees, target_guarantees)))
+        changes_by_handler.append(
+            (handler_of(subscriber), _changed_guarantees(current_guarantees, proposed_guarantees))
+        )
     if unchanged := [handler for handler, changes in changes_by_handler if not changes]:
         say(f"\nNothing would change for {', '.join(unchanged)}.")
     for handlers, changes in group_by_handlers(changes_by_handler).items():
@@ -250,9 +256,9 @@ def _guarantees_on(subscriber: BuiltSubscriber, broker: Broker, store: str | Non
 def _guarantees_without_build(
     subscriber: BuiltSubscriber, brokers: Mapping[str, Broker], store: str | None
 ) -> dict[str, str]:
-    """Like `_guarantees_on`, for an app that cannot be built on the target. The transaction is planned here instead."""
-    target = brokers[subscriber.broker]
-    capabilities = target.capabilities_of(subscriber.subscription)
+    """Like `_guarantees_on`, for an app that cannot be built on that broker. The transaction is planned here."""
+    proposed = brokers[subscriber.broker]
+    capabilities = proposed.capabilities_of(subscriber.subscription)
     current_plan = subscriber.transaction
     plan = plan_transaction(
         subscriber.declaration,
@@ -264,10 +270,10 @@ def _guarantees_without_build(
         lambda _: current_plan.orm,
     )
     guarantees = _guarantees_on(
-        msgspec.structs.replace(subscriber, capabilities=capabilities, transaction=plan), target, store
+        msgspec.structs.replace(subscriber, capabilities=capabilities, transaction=plan), proposed, store
     )
     # `settles`: its commit also acknowledges the message.
-    is_possible = capabilities.transactions if plan.settles else target.offers(Transactions)
+    is_possible = capabilities.transactions if plan.settles else proposed.offers(Transactions)
     if plan.database == subscriber.broker and not is_possible:
         guarantees["transactions"] = (
             "lost: a crash between the handler's commit and the end of its message would do the work twice"
@@ -275,26 +281,26 @@ def _guarantees_without_build(
     return guarantees
 
 
-def _changed_guarantees(current: Mapping[str, str], target: Mapping[str, str]) -> GuaranteeChanges:
+def _changed_guarantees(current: Mapping[str, str], proposed: Mapping[str, str]) -> GuaranteeChanges:
     """Return the subjects that differ, with their texts before and after the move.
 
     If a broker's guarantees are unknown, any of them may differ. The row `OVERALL` then stands for all of them.
     """
     subjects = [
         subject
-        for subject, text in target.items()
-        if current.get(subject) != text and not _is_merely_unknown(subject, current, target)
+        for subject, text in proposed.items()
+        if current.get(subject) != text and not _is_merely_unknown(subject, current, proposed)
     ]
-    if OVERALL in current or OVERALL in target:
+    if OVERALL in current or OVERALL in proposed:
         subjects = list(dict.fromkeys([OVERALL, *subjects]))
         current = {OVERALL: _DECLARED_TEXT, **current}
-        target = {OVERALL: _DECLARED_TEXT, **target}
-    if not target["order"].startswith("lost"):  # the subscriber keeps the order that it asks for
+        proposed = {OVERALL: _DECLARED_TEXT, **proposed}
+    if not proposed["order"].startswith("lost"):  # the subscriber keeps the order that it asks for
         subjects = [subject for subject in subjects if subject != "order"]
-    return tuple((subject, current.get(subject, "-"), target[subject]) for subject in subjects)
+    return tuple((subject, current.get(subject, "-"), proposed[subject]) for subject in subjects)
 
 
-def _is_merely_unknown(subject: str, current: Mapping[str, str], target: Mapping[str, str]) -> bool:
+def _is_merely_unknown(subject: str, current: Mapping[str, str], proposed: Mapping[str, str]) -> bool:
     """Return whether a promise is unknown on one side, and has no exception on the other."""
-    sides = (current.get(subject, ""), target[subject])
+    sides = (current.get(subject, ""), proposed[subject])
     return UNKNOWN in sides and not any(text.startswith("exception:") for text in sides)

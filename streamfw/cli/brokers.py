@@ -253,8 +253,10 @@ def places_of_name(name: str, url: str | None, app: str | None) -> list[Place]:
     stores = [place for place in places if place.outboxes and name.startswith((queue_of(""), "schedule."))]
     candidates = _places_reading(name, places) or stores
     if not candidates and len(places) > 1:
-        targets = _brokers_published_to(name, built_of(url, app))
-        candidates = [] if "default" in targets else [place for place in places if place.broker_name in targets]
+        published_to = _brokers_published_to(name, built_of(url, app))
+        candidates = (
+            [] if "default" in published_to else [place for place in places if place.broker_name in published_to]
+        )
     return candidates or [_default_place(places)]
 
 
@@ -273,14 +275,14 @@ def _places_reading(name: str | None, places: Sequence[Place]) -> list[Place]:
 
 def _brokers_published_to(name: str, built: Built) -> set[str]:
     """Return the brokers at which an app declares that it publishes to `name`."""
-    targets = [built.place_of(publisher) for publisher in built.publishers]
-    targets += [
+    destinations = [built.place_of(publisher) for publisher in built.publishers]
+    destinations += [
         subscriber.destination_of(publisher)
         for subscriber in built.subscribers
         if (publisher := subscriber.declaration.publishes) is not None
     ]
-    targets += [(broker, moved) for moved, broker in built.tables.moved.items()]
-    return {broker for broker, target in targets if target == name}
+    destinations += [(broker, moved) for moved, broker in built.tables.moved.items()]
+    return {broker for broker, destination_name in destinations if destination_name == name}
 
 
 def _default_place(places: Sequence[Place]) -> Place:

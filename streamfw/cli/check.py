@@ -51,14 +51,14 @@ from .output import (
 _COLUMNS = ("handler", "source", "group", "workers", "order", "transactional", "attempts", "dead letter")
 
 
-def show_subscribers(target: str, built: Built) -> None:
+def show_subscribers(app_name: str, built: Built) -> None:
     """Print the user's subscribers below their brokers, and then one line for the relays of an outbox."""
     if not built.declared():
-        say(f"{target} has no subscribers.")
+        say(f"{app_name} has no subscribers.")
     user_subscribers = [subscriber for subscriber in built.declared() if not subscriber.internal]
     for name in dict.fromkeys(subscriber.broker for subscriber in user_subscribers):
         prefix = "" if name == "default" else f"{name}: "
-        say(f"Subscribers of {target} on {prefix}{_url_of(built, name)}", "bold")
+        say(f"Subscribers of {app_name} on {prefix}{_url_of(built, name)}", "bold")
         output = table(*_COLUMNS, right=("workers", "attempts"))
         for subscriber in user_subscribers:
             if subscriber.broker == name:
@@ -232,8 +232,8 @@ def _show_cases(subscriber: BuiltSubscriber) -> None:
     say(f"Cases of {switch.name}, by {switch.chosen_by}", "bold")
     cases_table = table("case", "handler", "publishes")
     for case, (declaration, _) in zip(switch.cases, subscriber.handlers, strict=True):
-        target = "" if declaration.publishes is None else subscriber.destination_of(declaration.publishes)[1]
-        cases_table.add_row(cell(case.name), declaration.handler_name, cell(target))
+        published_to = "" if declaration.publishes is None else subscriber.destination_of(declaration.publishes)[1]
+        cases_table.add_row(cell(case.name), declaration.handler_name, cell(published_to))
     if is_outcome(outcome := switch.otherwise):  # unmatched messages get a fixed outcome instead of a handler
         cases_table.add_row(OTHERWISE, cell(outcome.__name__ if isinstance(outcome, type) else repr(outcome)), "")
     console().print(cases_table)
@@ -276,7 +276,7 @@ def _show_notable_guarantees(built: Built) -> None:
 
 
 def _unknown_guarantee_warnings(built: Built) -> list[str]:
-    """Return the sentences about brokers whose guarantees are unknown. Stores and targets of publishes count too."""
+    """Return the sentences about brokers whose guarantees are unknown. Stores and brokers of publishes count too."""
     warnings: list[str] = []
     for name, broker in built.brokers.items():
         warnings += unknown_guarantees(

@@ -83,7 +83,8 @@ def make_program(only: str | None = None) -> typer.Typer:
     - `only` is None: all commands are imported.
     """
     commands = {
-        name: EntryPoint(name, f"{__package__}.{target}", _ENTRY_POINT_GROUP) for name, target in _CORE_COMMANDS.items()
+        name: EntryPoint(name, f"{__package__}.{function_path}", _ENTRY_POINT_GROUP)
+        for name, function_path in _CORE_COMMANDS.items()
     }
     # Other packages' entry points are read only if the word is not a core command. They cannot replace one.
     if only not in commands:

@@ -27,7 +27,7 @@ def complete_app(incomplete: str) -> list[str]:
         return []
     # For "shop.orders.ha", search the directory shop/orders for names that begin with "ha".
     candidates = list(_candidates_in(Path(*parts[:-1]), "".join(f"{part}." for part in parts[:-1]), parts[-1]))
-    return sorted(target for target in candidates if target.startswith(incomplete))
+    return sorted(candidate for candidate in candidates if candidate.startswith(incomplete))
 
 
 def _candidates_in(directory: Path, package_prefix: str, name_start: str) -> Iterator[str]:

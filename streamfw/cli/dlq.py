@@ -136,7 +136,7 @@ class _LetterCounts:
                 self.final_messages.append(msgspec.structs.replace(letter, body=b""))
 
 
-class _DeadLetterTarget(msgspec.Struct, frozen=True):
+class _DeadLetterScope(msgspec.Struct, frozen=True):
     """The dead letters that a command works on: its argument NAME, and ``--broker``, ``--app`` and ``--group``."""
 
     name: str
@@ -209,11 +209,11 @@ class _DeadLetterTarget(msgspec.Struct, frozen=True):
         return f"{self.name} is empty."
 
 
-def _find_target(name: str, url: str | None, app: str | None, group: str | None) -> _DeadLetterTarget:
+def _find_scope(name: str, url: str | None, app: str | None, group: str | None) -> _DeadLetterScope:
     """Return the dead letters that a command's argument and options name."""
     if url is None:
         _warn_of_letters_in_store(name, app)
-    return _DeadLetterTarget(name, url_if_elsewhere(name, url, app), app, group)
+    return _DeadLetterScope(name, url_if_elsewhere(name, url, app), app, group)
 
 
 def _warn_of_letters_in_store(name: str, app: str | None) -> None:
@@ -317,17 +317,15 @@ def list_letters(
             return (await dead_letters._oldest(end, is_wanted))[skip:]
         return (await dead_letters.list(end))[skip:]
 
-    target = _find_target(name, broker, app, group)
-    result = target.run(read_page)
+    scope = _find_scope(name, broker, app, group)
+    result = scope.run(read_page)
     letters = result.value
     if json:
         say_json(as_records(letters[:limit]))
         return
     if not letters:
         options = "--task, --search" if task else "--search"
-        say(
-            f"No dead letter matches {options} and --skip." if search or skip or task else target.describe_empty(result)
-        )
+        say(f"No dead letter matches {options} and --skip." if search or skip or task else scope.describe_empty(result))
         return
     output = table("id", "time (UTC)", "origin", "attempt", "error", right=("attempt",))
     for letter in letters[:limit]:
@@ -343,7 +341,7 @@ def list_letters(
         say(f"There are more than these {limit}: --limit, or --skip {skip + limit}.")
     if live_count := sum(_is_live_message(letter) for letter in letters):
         text = f"{live_count} of these {len(letters)} are no dead letters{_dlq_hint(name)}"
-        say(complete_commands(with_broker(text, target.find_broker())), "yellow")
+        say(complete_commands(with_broker(text, scope.find_broker())), "yellow")
 
 
 @commands.command("errors")
@@ -352,8 +350,8 @@ def errors(
     name: NameArgument, broker: BrokerUrl = None, app: AppOption = None, group: GroupOption = None, json: AsJson = False
 ) -> None:
     """Count the oldest 10,000 dead letters by the type and the place of their error."""
-    target = _find_target(name, broker, app, group)
-    result = target.run(lambda dead_letters: dead_letters.list(_MAX_LETTERS_INSPECTED), "errors")
+    scope = _find_scope(name, broker, app, group)
+    result = scope.run(lambda dead_letters: dead_letters.list(_MAX_LETTERS_INSPECTED), "errors")
     letters = result.value
     columns = ("letters", "error", "place", "origin", "oldest")
     rows = [
@@ -366,7 +364,7 @@ def errors(
         )
         for error_group in group_by_error(letters)
     ]
-    if needs_table([dict(zip(columns, row, strict=True)) for row in rows], json, target.describe_empty(result)):
+    if needs_table([dict(zip(columns, row, strict=True)) for row in rows], json, scope.describe_empty(result)):
         output = table(*columns, right=("letters",))
         for count, error, *other_columns in rows:
             output.add_row(number(count), cell(error.replace("\n", "; ")), *map(cell, other_columns))
@@ -387,8 +385,8 @@ def show(
     json: AsJson = False,
 ) -> None:
     """Show complete dead letters with headers, body and traceback: the oldest, or those of --id."""
-    target = _find_target(name, broker, app, group)
-    result = target.run(
+    scope = _find_scope(name, broker, app, group)
+    result = scope.run(
         lambda dead_letters: _letters_by_id(dead_letters, ids) if ids else dead_letters.list(limit or 1),
         "show",
         *_id_options(ids),
@@ -400,7 +398,7 @@ def show(
         for letter in letters[:limit]:
             _show_letter(letter)
     if not letters and not ids and not json:
-        say(target.describe_empty(result))
+        say(scope.describe_empty(result))
     if missing := sorted(set(ids or ()) - {letter.message_id for letter in letters}):
         raise CommandError(f"not in {name}: {', '.join(missing)}")
 
@@ -435,11 +433,11 @@ def requeue(
     search: SearchOption = None,
 ) -> None:
     """Retry dead letters. Only the group that failed gets them, and starts at attempt 1."""
-    target = _find_target(name, broker, app, group)
+    scope = _find_scope(name, broker, app, group)
     if search is not None:
         if ids or not search:  # an unset variable of the shell must not choose all letters
             raise CommandError("--search needs a text, and does not go with --id")
-        target.run(lambda dead_letters: _requeue_matching(dead_letters, name, search), "requeue", f"--search={search}")
+        scope.run(lambda dead_letters: _requeue_matching(dead_letters, name, search), "requeue", f"--search={search}")
         return
     chosen_ids = _chosen_ids(ids, all_, "requeue")
 
@@ -448,7 +446,7 @@ def requeue(
         _refuse_live_queue(name, counts, "retried")
         _report_result(await dead_letters.requeue(chosen_ids), "retried", name, chosen_ids, counts)
 
-    target.run(requeue_chosen, "requeue", *(_id_options(chosen_ids) or ["--all"]))
+    scope.run(requeue_chosen, "requeue", *(_id_options(chosen_ids) or ["--all"]))
 
 
 async def _requeue_matching(dead_letters: DeadLetters, name: str, search: str) -> None:
@@ -490,15 +488,15 @@ def purge(
 ) -> None:
     """Delete dead letters for good. Other messages in the same queue stay."""
     chosen_ids = _chosen_ids(ids, all_, "purge")
-    target = _find_target(name, broker, app, group)
+    scope = _find_scope(name, broker, app, group)
     # --all asks for confirmation. The name is checked first, so that the user does not confirm a useless purge.
     if chosen_ids is None and not yes:
-        if not force and _is_the_wrong_name(target):
+        if not force and _is_the_wrong_name(scope):
             say("0 deleted.")
             return
         group_clause = "" if group is None else f" of group {group}"
         confirm_on(
-            target.find_broker(), f"Delete every {'message' if force else 'dead letter'}{group_clause} in {name}?"
+            scope.find_broker(), f"Delete every {'message' if force else 'dead letter'}{group_clause} in {name}?"
         )
 
     purged_final_messages: list[Message] = []
@@ -528,20 +526,20 @@ def purge(
         say(text, "yellow")
 
     try:
-        target.run(discard, "purge", *(_id_options(chosen_ids) or ["--all"]))
+        scope.run(discard, "purge", *(_id_options(chosen_ids) or ["--all"]))
     finally:
         # The records of a set are kept while its final message is a dead letter. Let them expire from now on.
-        release_sets(target.broker, app, purged_final_messages)
+        release_sets(scope.broker, app, purged_final_messages)
 
 
-def _is_the_wrong_name(target: _DeadLetterTarget) -> bool:
+def _is_the_wrong_name(scope: _DeadLetterScope) -> bool:
     """Check a name before the user is asked to confirm its purge.
 
     Return whether nothing is at this name, and its dead letters wait at another name. Raises `CommandError` if there is
     no such queue, or if its messages are no dead letters.
     """
-    result = target.run(lambda dead_letters: _count_sample(dead_letters, None), "purge", "--all")
-    _refuse_live_queue(target.name, result.value, "deleted")
+    result = scope.run(lambda dead_letters: _count_sample(dead_letters, None), "purge", "--all")
+    _refuse_live_queue(scope.name, result.value, "deleted")
     return result.correct_name is not None and not result.value.ids
 
 

@@ -3,9 +3,9 @@
 A pause is a row in a database, the pause store: the broker itself if it is a database, or else the database that the
 app's setting `store` names. The app's processes poll these rows.
 
-Both commands first find the consumer groups that are meant, as one `_PauseTarget` per broker. With an app, they are the
-groups that the app declares (`_targets_of_app`). Without one, they are the groups that the broker lists
-(`_target_of_broker`). Then the commands write or delete the rows.
+Both commands first find the consumer groups that are meant, as one `_PauseScope` per broker. With an app, they are the
+groups that the app declares (`_scopes_of_app`). Without one, they are the groups that the broker lists
+(`_scope_of_broker`). Then the commands write or delete the rows.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def resume(name: NameArgument, broker: BrokerUrl = None, app: AppOption = None, 
     set_paused(name, broker, app, group, paused=False)
 
 
-class _PauseTarget(NamedTuple):
+class _PauseScope(NamedTuple):
     """The groups that a command means at one broker, and the database that keeps their pauses."""
 
     broker: Broker
@@ -78,43 +78,41 @@ def set_paused(name: str, url: str | None, app: str | None, group: str | None, *
     """Pause or resume the groups that the options name, and print the result."""
     url = url_if_elsewhere(name, url, app)
     if app is not None or (url is None and django_tasks_app() is not None):
-        targets = _targets_of_app(built_of(url, app, whole=True), name, group, url is not None)
+        scopes = _scopes_of_app(built_of(url, app, whole=True), name, group, url is not None)
     else:
-        targets = [_target_of_broker(url, name, group)]
+        scopes = [_scope_of_broker(url, name, group)]
     if paused:
-        _pause(targets, group)
+        _pause(scopes, group)
     else:
-        _resume(targets)
+        _resume(scopes)
 
 
-def _pause(targets: Sequence[_PauseTarget], group: str | None) -> None:
-    for target in targets:
-        on_broker(target.pause_store, partial(pausing.pause_groups, groups=target.pauses))
+def _pause(scopes: Sequence[_PauseScope], group: str | None) -> None:
+    for scope in scopes:
+        on_broker(scope.pause_store, partial(pausing.pause_groups, groups=scope.pauses))
     asyncio.run(pausing.wait_until_noticed())  # sleeps a little longer than the processes' polling interval
-    for target in targets:
-        say(f"Paused: {target.describe([pause.group for pause in target.pauses])}.")
-    words = ["resume", next(iter(targets[0].pauses)).name]
+    for scope in scopes:
+        say(f"Paused: {scope.describe([pause.group for pause in scope.pauses])}.")
+    words = ["resume", next(iter(scopes[0].pauses)).name]
     if group is not None:  # other groups may have been paused for another reason
         words += ["--group", group]
-    commands = " && ".join(suggest_command(target.broker, *words) for target in targets)
+    commands = " && ".join(suggest_command(scope.broker, *words) for scope in scopes)
     say(f"Running handlers finish. To continue, run {commands}")
 
 
-def _resume(targets: Sequence[_PauseTarget]) -> None:
-    results = [
-        on_broker(target.pause_store, partial(pausing.resume_groups, groups=target.pauses)) for target in targets
-    ]
+def _resume(scopes: Sequence[_PauseScope]) -> None:
+    results = [on_broker(scope.pause_store, partial(pausing.resume_groups, groups=scope.pauses)) for scope in scopes]
     if any(results):  # so that `status` no longer shows the pause
         asyncio.run(pausing.wait_until_reported())
-    for target, resumed in zip(targets, results, strict=True):
+    for scope, resumed in zip(scopes, results, strict=True):
         if resumed:
-            say(f"Resumed: {target.describe(list(resumed))}.")
+            say(f"Resumed: {scope.describe(list(resumed))}.")
         else:
-            say(f"Not paused: {target.describe([pause.group for pause in target.pauses])}.")
+            say(f"Not paused: {scope.describe([pause.group for pause in scope.pauses])}.")
             say("A process that was paused by HTTP or by app.pause is resumed in the same way.")
 
 
-def _targets_of_app(built: Built, name: str, group: str | None, has_url: bool) -> list[_PauseTarget]:
+def _scopes_of_app(built: Built, name: str, group: str | None, has_url: bool) -> list[_PauseScope]:
     """Return the app's groups at each broker from which it reads `name`.
 
     `has_url` says that ``--broker`` was given, which limits the search to that broker. Raises `CommandError` if the app
@@ -135,7 +133,7 @@ def _targets_of_app(built: Built, name: str, group: str | None, has_url: bool) -
         for broker, subscriptions in by_broker.items()
     }
     return [
-        _make_target(
+        _make_scope(
             broker, built.brokers[broker], _require_pause_store(name, broker, built.brokers, built.store), subscriptions
         )
         for broker, subscriptions in chosen.items()
@@ -187,7 +185,7 @@ def _explain_unknown_name(built: Built, name: str) -> str:
     return f"the app does not subscribe to {name!r}{near(name, names)}"  # `near` adds "did you mean ..?"
 
 
-def _target_of_broker(url: str | None, name: str, group: str | None) -> _PauseTarget:
+def _scope_of_broker(url: str | None, name: str, group: str | None) -> _PauseScope:
     """Return the groups that the broker lists at `name`.
 
     Without `url`, the app's store is searched next, because it can have queues too.
@@ -208,7 +206,7 @@ def _target_of_broker(url: str | None, name: str, group: str | None) -> _PauseTa
             raise CommandError(f"no group {group!r} reads {name!r}; its groups are {', '.join(groups)}")
         if groups:
             chosen = [Subscription(name, listed_group) for listed_group in groups if group in (None, listed_group)]
-            return _make_target(broker, brokers[broker], pause_store, chosen)
+            return _make_scope(broker, brokers[broker], pause_store, chosen)
         other_names |= {listed_name for listed_name, listed_group in listed if listed_group}
     if is_broadcast(name):
         raise CommandError("a broadcast has no groups: to name its handlers, give --app MODULE:APP")
@@ -263,10 +261,10 @@ def _require_pause_store(name: str, broker: str, brokers: dict[str, Broker], sto
     return brokers[store_name]
 
 
-def _make_target(
+def _make_scope(
     broker_name: str, broker: Broker, pause_store: Broker, subscriptions: Sequence[Subscription]
-) -> _PauseTarget:
-    return _PauseTarget(
+) -> _PauseScope:
+    return _PauseScope(
         broker,
         pause_store,
         {pausing.pause_of(subscription, broker_name, broker): subscription for subscription in subscriptions},

@@ -106,12 +106,12 @@ def publish(
     max_body = not_memory(place.broker, f"nobody would get {name!r} from").capabilities.max_body or _DEFAULT_MAX_BODY
     if app is not None and all(name != subscription.name for subscription in place.subscriptions):
         _warn_of_wrong_name(name, built_of(broker, app))
-    target, delay_outbox = _choose_broker(message, place, broker, app)
-    if refusal := target._refusal():
+    chosen_broker, delay_outbox = _choose_broker(message, place, broker, app)
+    if refusal := chosen_broker._refusal():
         raise CommandError(refusal)
     if app is not None and message_id:
         asyncio.run(_refuse_used_job_id(message, built_of(broker, app)))
-    if path := missing_data(target):
+    if path := missing_data(chosen_broker):
         _print_to_stderr(f"There is no database at {path} yet; publishing creates it.")
     # This broker's JSON messages carry a content-type header.
     sets_json_type = place.broker.capabilities.json_content_type
@@ -121,8 +121,8 @@ def publish(
             if lines:
                 if sets_json_type:
                     message.headers = with_json_type(message.headers)
-                with naming_broker_in_errors(target):
-                    asyncio.run(_publish_lines(target, delay_outbox, message, file, from_line, max_body))
+                with naming_broker_in_errors(chosen_broker):
+                    asyncio.run(_publish_lines(chosen_broker, delay_outbox, message, file, from_line, max_body))
                 return
             message.body = _read_body(file, max_body)
         if body.lower().endswith((".jsonl", ".ndjson")):
@@ -134,8 +134,8 @@ def publish(
         warn(f"{_NOT_JSON_WARNING}: {json_error}. For another format, give --header content-type=TYPE.")
     if sets_json_type and json_error is None:
         message.headers = with_json_type(message.headers)
-    with naming_broker_in_errors(target):
-        asyncio.run(_publish_copies(target, delay_outbox, message, count))
+    with naming_broker_in_errors(chosen_broker):
+        asyncio.run(_publish_copies(chosen_broker, delay_outbox, message, count))
 
 
 def _add_time_headers(message: Outgoing, expires: float | None) -> None:

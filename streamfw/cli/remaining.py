@@ -237,7 +237,7 @@ async def _remaining_in_outbox(built: Built, store: Connection) -> list[Remainin
 
     Delayed rows do not count. The setting `outbox_aliases` lets the relay send them to the new broker.
     """
-    # Rows for the default broker are in a queue that all apps of this store share, or in queues for this app's target.
+    # Rows for the default broker are in a queue that all apps of this store share, or in queues for its own address.
     common_queue = queue_of("default")
     origin = built.publish_paths["default"].origin
     own_queue_prefix = common_queue if origin is None else queue_of_target(common_queue, origin)

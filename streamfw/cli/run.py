@@ -116,10 +116,10 @@ def run(
 
 
 def _load_and_check(
-    target: str, config: Path | None, broker: str | None, only: list[str] | None, until_empty: bool
+    app_name: str, config: Path | None, broker: str | None, only: list[str] | None, until_empty: bool
 ) -> App:
     """Load the app, apply the options and build it. Raises `CommandError` if ``--until-empty`` cannot work."""
-    app = load_app(target, config)
+    app = load_app(app_name, config)
     if broker is not None:
         app.use(broker, origin="--broker")
     if only:

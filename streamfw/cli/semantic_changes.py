@@ -1,6 +1,6 @@
 """Finds the calls and handlers that still work after a change of the broker, but mean something else.
 
-``streamfw check --broker`` shows them. `current` is the app as it is configured, and `target` the app on the other
+``streamfw check --broker`` shows them. `current` is the app as it is configured, and `proposed` the app on the other
 broker.
 
 For example, `publish_unique` without a delay deduplicates on a broker that has unique messages. On a broker without
@@ -60,7 +60,7 @@ class SemanticChange(msgspec.Struct, frozen=True):
 
 
 def semantic_changes(
-    current: BrokerSetup, target: BrokerSetup, subscribers: Sequence[BuiltSubscriber], uses: FeatureUses
+    current: BrokerSetup, proposed: BrokerSetup, subscribers: Sequence[BuiltSubscriber], uses: FeatureUses
 ) -> list[SemanticChange]:
     """Return what would change its meaning without an error. `subscribers`: those of the default broker."""
     # The handlers whose database the build has chosen, or whose commit also acknowledges the message.
@@ -70,17 +70,17 @@ def semantic_changes(
         if subscriber.transaction.chosen_by_build or subscriber.transaction.settles
     ]
     return [
-        *_unique_message_changes(current, target, uses),
-        *_transaction_changes(current, target, transactional, uses),
-        *_routing_changes(current.broker, target.broker),
+        *_unique_message_changes(current, proposed, uses),
+        *_transaction_changes(current, proposed, transactional, uses),
+        *_routing_changes(current.broker, proposed.broker),
     ]
 
 
-def _unique_message_changes(current: BrokerSetup, target: BrokerSetup, uses: FeatureUses) -> Iterator[SemanticChange]:
+def _unique_message_changes(current: BrokerSetup, proposed: BrokerSetup, uses: FeatureUses) -> Iterator[SemanticChange]:
     """Yield the changes that come from keeping unique messages in the store instead of the broker, or the reverse."""
-    if not (current.has_unique and target.has_unique):
+    if not (current.has_unique and proposed.has_unique):
         return
-    if current.broker.offers(UniqueMessages) and not target.broker.offers(UniqueMessages):
+    if current.broker.offers(UniqueMessages) and not proposed.broker.offers(UniqueMessages):
         yield SemanticChange(
             UNIQUE_AT_ONCE,
             "stops deduplicating, because the message leaves the store at once: give it delay= or window=",
@@ -96,7 +96,7 @@ def _unique_message_changes(current: BrokerSetup, target: BrokerSetup, uses: Fea
             "find only delayed messages that are not due, and return False for others",
             uses.locations[CANCEL_AND_RESCHEDULE],
         )
-    elif target.broker.offers(UniqueMessages) and not current.broker.offers(UniqueMessages):
+    elif proposed.broker.offers(UniqueMessages) and not current.broker.offers(UniqueMessages):
         yield SemanticChange(
             "publish_unique",
             "also discards a message while an earlier one of its key is due and waits for a worker",
@@ -105,13 +105,13 @@ def _unique_message_changes(current: BrokerSetup, target: BrokerSetup, uses: Fea
 
 
 def _transaction_changes(
-    current: BrokerSetup, target: BrokerSetup, transactional: Sequence[str], uses: FeatureUses
+    current: BrokerSetup, proposed: BrokerSetup, transactional: Sequence[str], uses: FeatureUses
 ) -> Iterator[SemanticChange]:
     """Yield the changes that come from an outbox or another database. `transactional`: the names of such handlers."""
     repeated_id_subject = "a repeated message id"
     repeated_id_locations = [*transactional, *uses.locations[OWN_MESSAGE_ID]]
     publishers = [*transactional, *uses.locations["using="]]  # the code that may publish inside a transaction
-    if target.has_outbox and not current.has_outbox:  # the move introduces an outbox and an inbox
+    if proposed.has_outbox and not current.has_outbox:  # the move introduces an outbox and an inbox
         if transactional:
             yield SemanticChange(
                 repeated_id_subject,
@@ -125,32 +125,32 @@ def _transaction_changes(
             "later plain publish may overtake it, and the broker's refusal no longer reaches the caller",
             publishers,
         )
-    elif current.has_outbox and not target.has_outbox and transactional:  # the move removes the inbox
+    elif current.has_outbox and not proposed.has_outbox and transactional:  # the move removes the inbox
         yield SemanticChange(
             repeated_id_subject,
             "is handled again by a transactional subscriber: add Inbox() to go on skipping it",
             repeated_id_locations,
         )
     current_database = current.database
-    target_database = target.database
+    proposed_database = proposed.database
     # The database that has the app's transactions changes.
     if (
         current_database is not None
-        and target_database is not None
-        and not same_broker(current_database.address(), target_database.address())
+        and proposed_database is not None
+        and not same_broker(current_database.address(), proposed_database.address())
     ):
         yield SemanticChange(
             "the app's database",
-            f"becomes {target_database.describe()}. Transactional handlers write there, and the inbox, job records "
+            f"becomes {proposed_database.describe()}. Transactional handlers write there, and the inbox, job records "
             "and the times of schedules begin empty: set `store` to keep the present one",
             publishers,
         )
 
 
-def _routing_changes(current: Broker, target: Broker) -> Iterator[SemanticChange]:
+def _routing_changes(current: Broker, proposed: Broker) -> Iterator[SemanticChange]:
     """Yield the changes in which messages a queue or topic keeps, and for which groups."""
     # `kept`: messages wait at a name that has no group yet.
-    if current.capabilities.kept and not target.capabilities.kept:
+    if current.capabilities.kept and not proposed.capabilities.kept:
         yield SemanticChange(
             "a queue without a group",
             "keeps no messages. A plain publish raises Unroutable, and a stored one waits in the outbox: run "
@@ -158,18 +158,18 @@ def _routing_changes(current: Broker, target: Broker) -> Iterator[SemanticChange
         )
     # streamfw promises that a new group gets only new messages. A log such as Kafka declares an exception to that
     # promise. `standing_of` returns a broker's exceptions, and its `unknown` is set if they are not known.
-    current_standing, target_standing = (standing_of(broker, Subscription("any")) for broker in (current, target))
-    was_log, is_log = (NEW_GROUP_PROMISE in standing.exceptions for standing in (current_standing, target_standing))
+    current_standing, proposed_standing = (standing_of(broker, Subscription("any")) for broker in (current, proposed))
+    was_log, is_log = (NEW_GROUP_PROMISE in standing.exceptions for standing in (current_standing, proposed_standing))
     if is_log and not was_log:
         yield SemanticChange(
             "a group that is added later", "also handles all earlier messages that the topic still has"
         )
-    elif was_log and not is_log and target_standing.unknown is None:
+    elif was_log and not is_log and proposed_standing.unknown is None:
         yield SemanticChange("a group that is added later", "gets only new messages")
     # The broker option `routes` sends the messages of a name into a table of the user's.
     current_routes = current.routes.given if isinstance(current, RoutesTables) else {}
-    target_routes = target.routes.given if isinstance(target, RoutesTables) else {}
-    if lost_routes := [name for name in current_routes if name not in target_routes]:
+    proposed_routes = proposed.routes.given if isinstance(proposed, RoutesTables) else {}
+    if lost_routes := [name for name in current_routes if name not in proposed_routes]:
         yield SemanticChange(
             "the option routes",
             "does not move, so its queues become ordinary ones in a program without the table's subscriber: publish "

@@ -105,7 +105,7 @@ def _queue_row(reading: QueueReading) -> dict[str, str]:
     }
     if cells["state"] == "away":
         cells["state"] = WORDS["away"]
-    if depth.refused_name:  # rows of the outbox that the target broker has refused
+    if depth.refused_name:  # rows of the outbox that their broker has refused
         cells |= {"queue": depth.refused_name, "group": "(outbox)", "state": "refused"}
     # Change data capture has no queue. Show the rows that it still has to copy, or the size of its unread log.
     if depth.log is not None and depth.log.rows_to_copy:

@@ -231,32 +231,32 @@ def _convert_options(
     values, mistakes = convert_options(f"{path}.", options, all_types, all_types)
     # The "_function" options that were given, unless the broker has a real option of that name.
     for option in sorted(function_options.keys() & values.keys() - option_types.keys()):
-        target = values.pop(option)
+        import_path = values.pop(option)
         try:
             if function_options[option] in values:
                 raise ValueError(f"is given together with {function_options[option]}; keep one of them")
-            values[function_options[option]] = _import_function(target)
+            values[function_options[option]] = _import_function(import_path)
         except ValueError as error:
             mistakes.append((f"{path}.{option}", str(error)))
     return values, [ConfigError(*mistake) for mistake in mistakes]
 
 
-def _import_function(target: str) -> object:
+def _import_function(import_path: str) -> object:
     """Import ``module:function``. Like an app, it may be in the working directory. Raises `ValueError`."""
-    if not re.fullmatch(r"[\w.]+:[\w.]+", target):
+    if not re.fullmatch(r"[\w.]+:[\w.]+", import_path):
         raise ValueError("module:function is needed")
     if os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())
     try:
-        function: object = resolve_name(target)
+        function: object = resolve_name(import_path)
     except Exception as error:
         # Any other error is named only by its class, because its text may quote a secret.
         reason = (
             error if isinstance(error, ImportError | AttributeError) else type(error).__name__
         )  # it may quote a secret
-        raise ValueError(f"{target} cannot be imported: {reason}") from None
+        raise ValueError(f"{import_path} cannot be imported: {reason}") from None
     if not callable(function):
-        raise ValueError(f"{target} is not a function")
+        raise ValueError(f"{import_path} is not a function")
     return function
 
 

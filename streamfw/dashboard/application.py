@@ -89,7 +89,7 @@ class Dashboard:
         self._record = record
         self._path = path.rstrip("/")
         app_token = target.settings.http_token if isinstance(target, App) else None
-        self._target = target
+        self._app_or_broker = target
         self._late = late
         self._interval = interval
         self._access = Access(token or app_token)
@@ -119,7 +119,7 @@ class Dashboard:
 
         It is created by the first request, because the app may get subscribers after it was mounted.
         """
-        site = Site(service_of(self._target), self._access, self._endpoints, self._late, self._interval)
+        site = Site(service_of(self._app_or_broker), self._access, self._endpoints, self._late, self._interval)
         for watcher in site.watchers:
             watcher.is_recording = self._record
         return site

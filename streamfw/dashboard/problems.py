@@ -85,12 +85,12 @@ def diagnoses_of(brokers: Sequence[BrokerWatcher], processes: ProcessWatcher) ->
                 queue.depth.may_be_paused,
                 has_silent_reader,
             )
-            if queue.depth.backlog and (target := _unreadable_outbox_target(queue, brokers)) is not None:
-                diagnoses[queue.key] = diagnose_outbox_outage(target.url)
+            if queue.depth.backlog and (unreadable := _unreadable_broker_of_outbox(queue, brokers)) is not None:
+                diagnoses[queue.key] = diagnose_outbox_outage(unreadable.url)
     return diagnoses
 
 
-def _unreadable_outbox_target(queue: WatchedQueue, brokers: Sequence[BrokerWatcher]) -> BrokerWatcher | None:
+def _unreadable_broker_of_outbox(queue: WatchedQueue, brokers: Sequence[BrokerWatcher]) -> BrokerWatcher | None:
     """If `queue` is an outbox, whose messages wait to be forwarded to a broker that cannot be read, return
     that broker.
     """

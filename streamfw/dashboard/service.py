@@ -73,14 +73,14 @@ class Service(msgspec.Struct, frozen=True):
     job_letters: Mapping[str, QueueKey] = {}
 
 
-def service_of(target: App | Broker) -> Service:
+def service_of(app_or_broker: App | Broker) -> Service:
     """Describe an app or a broker. Raises what `App.build` raises."""
-    if isinstance(target, Broker):
-        jobs = "default" if target.offers(JobStore) else None
+    if isinstance(app_or_broker, Broker):
+        jobs = "default" if app_or_broker.offers(JobStore) else None
         # Named after the URL's scheme.
-        return Service(None, target.describe().partition(":")[0], [Place(target)], jobs=jobs)
-    built = target.build()
-    name = target.settings.name
+        return Service(None, app_or_broker.describe().partition(":")[0], [Place(app_or_broker)], jobs=jobs)
+    built = app_or_broker.build()
+    name = app_or_broker.settings.name
     # Without the subscriptions of templates.
     subscribers = [_subscriber_key(subscriber) for subscriber in built.fixed()]
     publications = _all_publications(built, name)
@@ -99,7 +99,9 @@ def service_of(target: App | Broker) -> Service:
         if subscriber.subscription.listed_at is not None
     }
     publications = list(dict.fromkeys(publications))
-    return Service(target, name, places, subscribers, publications, schedules, jobs, job_names, job_queues, job_letters)
+    return Service(
+        app_or_broker, name, places, subscribers, publications, schedules, jobs, job_names, job_queues, job_letters
+    )
 
 
 def _all_publications(built: Built, app_name: str) -> list[Publication]:

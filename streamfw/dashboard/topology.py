@@ -101,15 +101,15 @@ def _place_subscribers(subscribers: Sequence[Subscriber], names: Mapping[tuple[s
 
 def _place_publishers(publications: Sequence[Publication], names: Mapping[tuple[str, str], Box]) -> _Column:
     """Place each publisher beside the topmost of its names."""
-    targets: defaultdict[str, list[Box]] = defaultdict(list)
+    published_to: defaultdict[str, list[Box]] = defaultdict(list)
     for publication in publications:
-        targets[publication.publisher].append(names[publication.broker, publication.name])
-    tops = {publisher: min(box.y for box in boxes) for publisher, boxes in targets.items()}
+        published_to[publication.publisher].append(names[publication.broker, publication.name])
+    tops = {publisher: min(box.y for box in boxes) for publisher, boxes in published_to.items()}
     column = _Column([], [])
     for publisher in sorted(tops, key=lambda publisher: tops[publisher]):
         box = Box(_COLUMN_X[0], column.free_y(tops[publisher]), publisher)
         column.boxes.append(box)
-        column.arrows.extend(_arrow_path(box, name) for name in targets[publisher])
+        column.arrows.extend(_arrow_path(box, name) for name in published_to[publisher])
     return column
 
 

@@ -87,13 +87,13 @@ def _missing_names(owner: str, names: list[str]) -> Iterator[str]:
     package = module.partition(".")[0]
     try:
         # Walk from the module to the class or function.
-        target: object = import_module(module)
+        found: object = import_module(module)
         for part in filter(None, path.removesuffix("()").split(".")):
-            target = getattr(target, part)
-            if package not in [module_name.partition(".")[0] for module_name, _ in _definitions(target)]:
+            found = getattr(found, part)
+            if package not in [module_name.partition(".")[0] for module_name, _ in _definitions(found)]:
                 return  # a tracer or a test has replaced it, which tells nothing about the library
-        if path.endswith("()") and callable(target):
-            target = target()
+        if path.endswith("()") and callable(found):
+            found = found()
     except (ImportError, AttributeError) as error:
         # A library that is not installed at all is reported elsewhere.
         if not isinstance(error, ModuleNotFoundError) or error.name != package:
@@ -102,9 +102,9 @@ def _missing_names(owner: str, names: list[str]) -> Iterator[str]:
     except Exception:
         log.debug("%s cannot be examined", owner, exc_info=True)  # a wrapper may expect arguments
         return
-    label = type(target).__name__ if path.endswith("()") else path or module
+    label = type(found).__name__ if path.endswith("()") else path or module
     for name in names:
-        if not any(_has_name(target, alternative) for alternative in name.split("|")):
+        if not any(_has_name(found, alternative) for alternative in name.split("|")):
             yield f"{label}.{name.partition('|')[0]}"
 
 

@@ -425,8 +425,8 @@ class SyncApp:
                 if self._copy_for_tests() is test_copy:  # otherwise a test app has started or stopped during this call
                     raise
         if isinstance(using := kwargs.get("using"), HandlerTransaction):
-            target = (kwargs["broker"] or "default") if "broker" in kwargs else None
-            connection = using.for_app(self.app.build().brokers, self.app.connection, target)
+            broker_name = (kwargs["broker"] or "default") if "broker" in kwargs else None
+            connection = using.for_app(self.app.build().brokers, self.app.connection, broker_name)
             if connection is not None:  # the handler belongs to another app
                 kwargs["using"] = connection
                 if not CURRENT_WORKER.get().in_thread:  # the connection of an `async def` handler

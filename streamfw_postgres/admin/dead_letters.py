@@ -71,7 +71,7 @@ where m.consumer = $1 and m.{state} and m.message_id = any($2::text[]) order by 
     "page": """
 select m.id, m.created_at, m.message_id, m.key, m.headers, m.body, m.attempt, m.consumer from {schema}.message m
 where m.id = any($1::bigint[]) order by m.id""",
-    # Locks the next batch to requeue. $1 to $3 as in `_CHOSEN_CONDITION`, $4 limit, $5 and $6 the last position in the
+    # Locks the next batch to requeue. $1 to $3 as in `_CHOSEN_CONDITION`, $4 limit, $5 and $6 the cursor in the
     # index, $7 whether there may be copies, for which the body's hash is needed.
     "take": f"""
 select m.id, m.{{by}} as place, m.created_at, m.message_id, m.key, m.headers,
@@ -126,13 +126,13 @@ class _RequeueResult(msgspec.Struct):
     """The result of one transaction of `PostgresDeadLetters.requeue`.
 
     - `moved`: the number of requeued dead letters.
-    - `last_position`: the last position in the index, or None if no row was left.
+    - `cursor`: the last entry of the index that was read, or None if no row was left.
     - `without_group`: those that stay because their group does not exist, counted by origin.
     - `refused`: those that an own table has refused, counted by reason.
     """
 
     moved: int
-    last_position: tuple[Any, int] | None
+    cursor: tuple[Any, int] | None
     without_group: Counter[Origin]
     refused: Counter[str]
 
@@ -256,7 +256,7 @@ class PostgresDeadLetters(DeadLetters):
                     )
                     batch = await self._connection.run(work)
                     total = total + batch.moved
-                    after = batch.last_position
+                    after = batch.cursor
                     consumer_without_group = consumer_without_group + batch.without_group
                     consumer_refused += batch.refused
             # Keeps the larger count, because other consumers have copies of the same dead letters.
@@ -276,7 +276,7 @@ class PostgresDeadLetters(DeadLetters):
     ) -> _RequeueResult:
         """Requeue one batch in a transaction, and remove its copies from the consumers in `other_consumers`.
 
-        `state` selects the index, and `after` is the position in it. `chosen` has the consumer, the message ids or None
+        `state` selects the index, and `after` is the cursor in it. `chosen` has the consumer, the message ids or None
         for all, and the highest row id.
         """
         async with connection.transaction():
@@ -293,12 +293,12 @@ class PostgresDeadLetters(DeadLetters):
             )
             requeued = [row for row in queue_letters if consumers.get(_origin_of(row["headers"])) is not None]
             ids = [row["id"] for row in requeued]
-            targets = [consumers[_origin_of(row["headers"])] for row in requeued]
+            origin_consumers = [consumers[_origin_of(row["headers"])] for row in requeued]
             new_headers = [
                 _requeued_headers(row["headers"], _origin_of(row["headers"]) in shared_origins) for row in requeued
             ]
             if requeued:
-                await connection.execute(self._sql["requeue"], ids, targets, new_headers)
+                await connection.execute(self._sql["requeue"], ids, origin_consumers, new_headers)
             requeued += restored_to_tables
             # Delete their copies in the other groups. `chosen[2]` is the highest row id.
             if (

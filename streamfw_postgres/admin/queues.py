@@ -121,7 +121,7 @@ async def pause_groups(
 
 
 async def end_orphaned_pauses(connection: DedicatedConnection, schema: str, name: str) -> None:
-    """End the pause and the holds that the last group of a queue has left behind. Raises `BrokerError`.
+    """End the pause and the delays of keys that the last group of a queue has left behind. Raises `BrokerError`.
 
     When the last group is removed, its row in ``consumer`` stays with an empty name. The next first group gets that
     row, and must not inherit them.

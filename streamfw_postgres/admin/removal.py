@@ -61,25 +61,25 @@ where {_SELECTED_CONDITION} and ($2::bool or m.lease_until < now())
 _COUNT_REMAINING_SQL: Final = (
     f"select count(*) from {{schema}}.message m where {_SELECTED_CONDITION} and $2::bool is not null"
 )
-# A priority from `FIRST_TURN` on is a position in a fair queue, which a dead letter does not keep.
+# A priority from `FIRST_TURN` on is a round of a fair queue, which a dead letter does not keep.
 _DEAD_LETTER_PRIORITY_SQL: Final = f"case when m.priority < {FIRST_TURN} then m.priority else c.usual_priority end"
 # $1 id, $2 headers, $3 the queue of dead letters.
 _DEAD_LETTER_SQL: Final = f"""
 {insert_sql("m", consumer="c.id", priority=_DEAD_LETTER_PRIORITY_SQL, headers="$2")}
 from {{schema}}.message m, {receivers_sql("$3::text")} c where m.id = $1 order by c.id"""
-# $1 ids. The caller appends the condition for the holds of the deleted rows. A hold is ended and not deleted, because
+# $1 ids. The caller appends the condition for the delayed keys of these rows. A delay is ended and not deleted, because
 # its end makes the claims go back to the rows behind it.
 _DELETE_SQL: Final = """
 with gone as (delete from {schema}.message where id = any($1::bigint[]) returning *)
 update {schema}.held_key h set until = now() from gone m where """
-# $1 consumer. A purge reads the holds first, and ends them all afterwards. `_DELETE_SQL` may miss some, because a retry
-# that has used no attempt and has no error looks like any other row.
-_READ_HOLDS_SQL: Final = "select key_hash, until from {schema}.held_key where consumer = $1 and until > now()"
-# $1 consumer, $2 and $3 the holds as they were read. A hold that was renewed since then stays.
-_END_HOLDS_SQL: Final = """
+# $1 consumer. A purge reads the delays first, and ends them all afterwards. `_DELETE_SQL` may miss some, because a
+# retry that has used no attempt and has no error looks like any other row.
+_READ_KEY_DELAYS_SQL: Final = "select key_hash, until from {schema}.held_key where consumer = $1 and until > now()"
+# $1 consumer, $2 and $3 the delays as they were read. A delay that was renewed since then stays.
+_END_KEY_DELAYS_SQL: Final = """
 update {schema}.held_key h set until = now() from unnest($2::bigint[], $3::timestamptz[]) u (key_hash, until)
 where h.consumer = $1 and h.key_hash = u.key_hash and h.until = u.until"""
-# $1 ids. Ends the hold of a key if the row is the first of that key, and no other row of it has used an attempt.
+# $1 ids. Ends the delay of a key if the row is the first of that key, and no other row of it has used an attempt.
 _END_HOLD_OF_FIRST_SQL: Final = """
 update {schema}.held_key h set until = now() from {schema}.message m
 where m.id = any($1::bigint[]) and m.run_at is null and h.consumer = m.consumer
@@ -117,7 +117,7 @@ class StandardRemoval:
             if has_unique and last_id is not None:
                 self._unique_keys = {row[0]: row[1] for row in await connection.fetch(self._sql(WINDOWS_SQL), name)}
             is_purge = removal.message_id is None and not removal.prefix
-            holds = await connection.fetch(self._sql(_READ_HOLDS_SQL), consumer) if is_purge else []
+            delayed_keys = await connection.fetch(self._sql(_READ_KEY_DELAYS_SQL), consumer) if is_purge else []
             selection = removal.message_id, removal.prefix
             while last_id is not None:
                 ids = await connection.value(
@@ -125,8 +125,8 @@ class StandardRemoval:
                 )
                 yield await connection.atomically(partial(self._remove_portion, consumer=consumer, ids=ids))
                 last_id = ids[-1] - 1 if len(ids) == _ROWS_PER_PORTION else None  # a short portion was the last
-            if holds:
-                await connection.count(self._sql(_END_HOLDS_SQL), consumer, *zip(*holds, strict=True))
+            if delayed_keys:
+                await connection.count(self._sql(_END_KEY_DELAYS_SQL), consumer, *zip(*delayed_keys, strict=True))
                 yield Portion()
 
     async def _remove_portion(self, connection: asyncpg.Connection, consumer: int, ids: Sequence[int]) -> Portion:

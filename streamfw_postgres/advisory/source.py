@@ -27,7 +27,7 @@ from .claiming import AdvisoryClaimer
 from .locks import AdvisoryLockedTable, AdvisoryLocks, LockSessionOptions
 from .statements import AdvisoryStatements
 
-# Stands for the token of a member when a key is held. The statement compares it with the claim's token, which is 0.
+# Stands for the token of a member when a key is delayed. The statement compares it with the claim's token, which is 0.
 _NO_MEMBER = 0
 
 
@@ -77,7 +77,7 @@ class AdvisorySource(QueueSource):
             self.wake()
 
     async def _register(self) -> None:
-        """Also hold keys under the id that the group has now."""
+        """Also delay keys under the id that the group has now."""
         await super()._register()
         if self._is_ordered:
             self._messages.record_key_holder(MemberKey(self._group.consumer, _NO_MEMBER))

@@ -17,7 +17,7 @@ from streamfw_postgres.schema.row_locks import ROW_LOCK_SQL
 
 _ROW_LOCK = ROW_LOCK_SQL.format(q="q")
 # The key of the row ``{q}`` does not wait for a retry.
-_KEY_NOT_HELD = """(select false from {{schema}}.held_key h
+_KEY_NOT_DELAYED = """(select false from {{schema}}.held_key h
   where h.consumer = {q}.consumer and h.key_hash = hashtextextended({q}.key, 0) and h.until > now()) is null"""
 # $1 ids, $2 tokens. The condition on $2 lets these statements take the parameters of those for leases.
 _ROWS_BY_ID = "{schema}.message where id = any($1::bigint[]) and 0 = any($2::bigint[])"
@@ -43,7 +43,7 @@ with first as materialized (
   select q.priority, q.id, q.key, q.tableoid from {{schema}}.message q
   where q.consumer = $1 and q.run_at is null and q.id not in (select unnest($3::bigint[]))
     and (q.key is null or q.key not in (select unnest($4::text[])) and (
-      not exists (select from {{schema}}.held_key h where h.consumer = $1) or {_KEY_NOT_HELD.format(q="q")}))
+      not exists (select from {{schema}}.held_key h where h.consumer = $1) or {_KEY_NOT_DELAYED.format(q="q")}))
   order by q.priority, q.id limit $2),
 keys as materialized (
   select case when pg_try_advisory_lock(lock) then lock end as lock, key from (
@@ -78,9 +78,9 @@ class AdvisoryStatements(Statements):
         self.lock_rows, self.lock_keys, self.read = (
             with_schema(sql, schema) for sql in (_LOCK_ROWS_SQL, _LOCK_KEYS_SQL, _READ_SQL)
         )
-        # The hold is checked again, because the key's last owner may have written one after the snapshot of the
+        # The delay is checked again, because the key's last owner may have written one after the snapshot of the
         # statement that locked the key.
-        self.read_ordered = with_schema(f"{_READ_SQL} and {_KEY_NOT_HELD.format(q='m')}", schema)
+        self.read_ordered = with_schema(f"{_READ_SQL} and {_KEY_NOT_DELAYED.format(q='m')}", schema)
         self.release_and_hold = with_schema(RELEASE_AND_HOLD.replace("{ours}", "u.token = $2::bigint"), schema)
         self.ack = with_schema(delete_with_history(f"delete from {_ROWS_BY_ID}", history, "g.attempt + 1"), schema)
         self.settle_others = LockStatements(schema, history).write_not_acked

@@ -38,15 +38,15 @@ def ddl(
     # `read` returns the configuration and its errors.
     configured_url = read()[0].brokers.get("default", {}).get("url", "")
     has_broker = broker is not None or app is not None or str(configured_url).startswith("postgres")
-    targets = [target for target, _ in POSTGRES.places(broker, app)] if has_broker else []
-    scripts = [] if form else [script for target in targets for script in _ddl_scripts(target, name)]
+    databases = [database for database, _ in POSTGRES.places(broker, app)] if has_broker else []
+    scripts = [] if form else [script for database in databases for script in _ddl_scripts(database, name)]
     # No known table has this name, so design a new one, and show its declaration as a comment.
     if not scripts and name is not None and may_be_new:
         table = default_table(name, cast(Form, form or "lease"))
         for mistake in table.mistakes():
             raise CommandError(mistake)
         declaration = one_line(repr(table).replace(f"name={name!r}, ", "", 1))
-        schema = targets[0].schema if targets else DEFAULT_SCHEMA
+        schema = databases[0].schema if databases else DEFAULT_SCHEMA
         scripts = [f"-- {declaration}\n{build_ddl([Reader(name, table)], {}, schema)}"]
     if not scripts:
         suffix = "" if name is None else f" {name!r}"
@@ -56,10 +56,10 @@ def ddl(
     print(printable("\n\n".join(scripts)))
 
 
-def _ddl_scripts(target: PostgresBroker, name: str | None) -> list[str]:
+def _ddl_scripts(database: PostgresBroker, name: str | None) -> list[str]:
     """Return a script for each own table of the broker, or only for the table or queue `name`."""
     tables: dict[str, list[Reader]] = {}
-    for reader in target.routes.readers():
+    for reader in database.routes.readers():
         if name in (None, reader.name, reader.table.table):
             tables.setdefault(reader.table.table, []).append(reader)
-    return [build_ddl(readers, target.row_fields(readers), target.schema) for readers in tables.values()]
+    return [build_ddl(readers, database.row_fields(readers), database.schema) for readers in tables.values()]

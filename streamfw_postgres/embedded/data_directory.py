@@ -77,7 +77,7 @@ def _check_data_directory(programs: ServerPrograms, data: Path) -> None:
         )
 
 
-def _initdb(programs: ServerPrograms, target: Path, user: str, password: str, sync: bool, lock_fd: int) -> Steps:
+def _initdb(programs: ServerPrograms, directory: Path, user: str, password: str, sync: bool, lock_fd: int) -> Steps:
     locale = ["--locale=C"]
     if programs.major_version() >= 17:
         locale += ["--locale-provider=builtin", "--builtin-locale=C.UTF-8"]
@@ -86,7 +86,7 @@ def _initdb(programs: ServerPrograms, target: Path, user: str, password: str, sy
         arguments.append("--no-sync")
     password_fd = _pipe_with(password.encode() + b"\n", programs.account)
     try:
-        yield from programs.execute("initdb", arguments, target, stdin=password_fd, lock=lock_fd)
+        yield from programs.execute("initdb", arguments, directory, stdin=password_fd, lock=lock_fd)
     finally:
         os.close(password_fd)
 

@@ -64,7 +64,7 @@ def requeued_mark_sql(after: str, now: str) -> str:
 # -- outboxes
 #
 # An outbox's message stays due until its broker has accepted it. A relay may meanwhile claim its row, retry it, or move
-# it to the queue of its target. Each of these changes `DUE_SINCE_SQL`, which would hide that the outbox is stuck.
+# it to the queue of its address. Each of these changes `DUE_SINCE_SQL`, which would hide that the outbox is stuck.
 
 _IS_OUTBOX: Final = "starts_with(o.queue, 'outbox.') and right(o.queue, 5) <> '.dead'"  # ``o`` is a row of ``consumer``
 _WAS_MOVED: Final = "strpos(o.queue, '.to-') > 0"

@@ -36,7 +36,7 @@ WAS_TRIED_SQL: Final = _TRIED.replace("{q}", "m")
 """Whether the row ``m`` has used an attempt, or has an error."""
 MAY_HOLD_KEY_SQL: Final = f"""h.consumer = m.consumer and h.key_hash = hashtextextended(m.key, 0) and m.run_at is null
   and {WAS_TRIED_SQL}"""
-"""Whether the row ``m`` has the key that ``h`` holds, and was tried before.
+"""Whether the row ``m`` has the key that ``h`` delays, and was tried before.
 
 This is a cheaper approximation of `HOLDS_KEY_SQL`, which reads no other rows. So it is also true for later rows of the
 key that a killed process had tried.
@@ -45,13 +45,13 @@ key that a killed process had tried.
 HOLDS_KEY_SQL: Final = f"""{MAY_HOLD_KEY_SQL} and not exists (
     select from {{schema}}.message e where e.consumer = h.consumer and e.run_at is null
       and (e.priority, e.id) < (m.priority, m.id) and e.key = m.key and {_TRIED.replace("{q}", "e")} offset 0)"""
-"""Whether the row ``m`` is the retry for which the row ``h`` of ``held_key`` holds its key.
+"""Whether the row ``m`` is the retry for which the row ``h`` of ``held_key`` delays its key.
 
 That is the first row of the key that was tried.
 """
 
 COUNT_HELD_KEYS_SQL: Final = "(select count(*) from {schema}.held_key h where h.consumer = c.id and h.until > now())"
-"""The number of retries that hold a key of the group ``c``. Their rows look like waiting ones."""
+"""The number of retries that delay a key of the group ``c``. Their rows look like waiting ones."""
 
 
 def queue_counts(row: asyncpg.Record) -> tuple[int, int, float]:
@@ -59,9 +59,9 @@ def queue_counts(row: asyncpg.Record) -> tuple[int, int, float]:
 
     `row` has the columns ``ready`` and ``later`` (the numbers of ready and of delayed rows), ``holds``
     (`COUNT_HELD_KEYS_SQL`), ``oldest`` (the age of the oldest ready row) and ``in_outbox`` (the age of an outbox's
-    oldest message). A retry that holds its key looks ready, and is counted as delayed.
+    oldest message). A retry that delays its key looks ready, and is counted as delayed.
     """
-    held_retries = min(row["holds"], row["ready"])
-    waiting = row["ready"] - held_retries
+    delaying_retries = min(row["holds"], row["ready"])
+    waiting = row["ready"] - delaying_retries
     oldest = row["oldest"] if waiting else 0.0
-    return waiting, row["later"] + held_retries, max(oldest, row["in_outbox"])
+    return waiting, row["later"] + delaying_retries, max(oldest, row["in_outbox"])

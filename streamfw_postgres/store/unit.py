@@ -50,7 +50,7 @@ class Publisher(Protocol):
 
 
 class TransactionMarks(Protocol):
-    """The members of `EarlyMarks` that a transaction uses to write the inbox's marks together with ``BEGIN``."""
+    """The parts of `EarlyMarks` that a transaction uses to write the inbox's marks together with ``BEGIN``."""
 
     statement: Statement
     are_new: bool

@@ -65,7 +65,7 @@ _COPY_SETTINGS: Final = {**_VALUE_SETTINGS, "row_security": "off", "synchronous_
 
 
 class _BrokerConnection(Protocol):
-    """The members of `PostgresConnection` that the readers use."""
+    """The parts of `PostgresConnection` that the readers use."""
 
     settings: Settings
     tasks: Supervisor

@@ -164,8 +164,8 @@ async def suggest_remedy(
     if not any(table.stored for table in tree):
         steps = []
 
-    def works(members: Sequence[TableOrPartition]) -> bool:
-        return not (write_fault(members, entry, version, True) or identity_fault(members, version))
+    def works(tables: Sequence[TableOrPartition]) -> bool:
+        return not (write_fault(tables, entry, version, True) or identity_fault(tables, version))
 
     if works(tree):
         pass  # publishing the generated columns is enough

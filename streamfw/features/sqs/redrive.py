@@ -56,11 +56,11 @@ class _AmazonHandle(msgspec.Struct, rename="camel"):
 
 
 async def _copy_messages(
-    source: OpenQueue, target: OpenQueue, messages: Sequence[SharedDelivery], as_dead_letters: bool
+    source: OpenQueue, to_queue: OpenQueue, messages: Sequence[SharedDelivery], as_dead_letters: bool
 ) -> None:
-    """Append copies of messages to `target`.
+    """Append copies of messages to `to_queue`.
 
-    A dead letter keeps its id and records its source. A message that is moved back gets a new id and the target's
+    A dead letter keeps its id and records its source. A message that is moved back gets a new id and that queue's
     delay.
     """
     copies = []
@@ -69,7 +69,7 @@ async def _copy_messages(
         # The arguments are the types of the attributes, the deduplication id, the trace header and the source queue.
         extras = Extras(
             old_extras.types,
-            message.message_id if target.fifo else None,
+            message.message_id if to_queue.fifo else None,
             old_extras.trace,
             source.name if as_dead_letters else None,
         )
@@ -80,22 +80,24 @@ async def _copy_messages(
             extras.receives = old_extras.receives + message.attempt - 1  # without the receive that has moved it
         copies.append(
             Outgoing(
-                name=target.name,
+                name=to_queue.name,
                 body=message.body,
                 message_id=message.message_id if as_dead_letters else new_message_id(),
                 key=message.key,
                 headers=with_extras(headers, extras),
-                delay=0 if as_dead_letters else target.delay,
+                delay=0 if as_dead_letters else to_queue.delay,
                 stored=True,
             )
         )
     # Each token names the source queue, its creation time, and the message's address in its log.
-    await target.stored.append(copies, [f"{source.name} {source.stored.created} {message.id}" for message in messages])
+    await to_queue.stored.append(
+        copies, [f"{source.name} {source.stored.created} {message.id}" for message in messages]
+    )
 
 
-async def store_dead_letters(source: OpenQueue, target: OpenQueue, messages: Sequence[SharedDelivery]) -> None:
+async def store_dead_letters(source: OpenQueue, to_queue: OpenQueue, messages: Sequence[SharedDelivery]) -> None:
     """Store the dead letters of exhausted messages."""
-    await _copy_messages(source, target, messages, as_dead_letters=True)
+    await _copy_messages(source, to_queue, messages, as_dead_letters=True)
     source.budget.release()  # Free the memory share, because the receive may go on to wait.
 
 
@@ -115,12 +117,12 @@ async def start_message_move_task(call: Call, request: StartMove) -> object:
             "SourceArn", request.source_arn, "Source queue must be configured as a Dead Letter Queue"
         )
     if request.destination_arn:
-        target = await _queue_of_arn(queues, "DestinationArn", request.destination_arn)
-        if target.fifo != source.fifo or target.name == source.name:
+        to_queue = await _queue_of_arn(queues, "DestinationArn", request.destination_arn)
+        if to_queue.fifo != source.fifo or to_queue.name == source.name:
             raise invalid_parameter(
                 "DestinationArn", request.destination_arn, "Another queue of the source's type is needed"
             )
-        destination = target.name
+        destination = to_queue.name
     total = (await source.status()).waiting or 0
     handle = f"{source.name}:{new_message_id()}"
 
@@ -269,12 +271,12 @@ class MoveTaskRunner:
         try:
             # Without a destination, each message goes back to the queue that its extras name as its source.
             for name, group in groupby(batch, lambda message: move.destination or read_headers(message)[1].source):
-                if name is None or (target := await self._queues.find(name)) is None:
+                if name is None or (to_queue := await self._queues.find(name)) is None:
                     move.status = "FAILED"
                     move.failure = no_such_queue(name).code if name else "CouldNotDetermineMessageSource"
                     return
                 messages = list(group)
-                await _copy_messages(source, target, messages, as_dead_letters=False)
+                await _copy_messages(source, to_queue, messages, as_dead_letters=False)
                 await reader.finish([message.receipt for message in messages])
                 moved += len(messages)
         except Rejected as error:

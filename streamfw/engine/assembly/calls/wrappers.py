@@ -75,12 +75,12 @@ def dead_letter_publisher(
     Return None if the subscription discards its dead letters. If a dead letter's headers are too large for the broker,
     the function leaves some out and logs a warning.
     """
-    target = subscription.dead_letter
-    if target is None:
+    letter_queue = subscription.dead_letter
+    if letter_queue is None:
         return None
 
     async def publish_dead_letter(delivery: Delivery, outcome: DeadLetter) -> None:
-        letter = dead_letter_of(delivery, outcome, target, subscription.group)
+        letter = dead_letter_of(delivery, outcome, letter_queue, subscription.group)
         complete_letter = letter
         while True:
             try:
@@ -95,17 +95,17 @@ def dead_letter_publisher(
                 continue
             if letter is not complete_letter:
                 text = "the dead letter of message %s in %r goes without headers that make it too large: %s"
-                log.warning(text, one_line(delivery.message_id), target, one_line(letter.headers[LEFT_OUT]))
+                log.warning(text, one_line(delivery.message_id), letter_queue, one_line(letter.headers[LEFT_OUT]))
             return
 
     return publish_dead_letter
 
 
-def dead_letter_of(delivery: Delivery, outcome: DeadLetter, target: str, group: str) -> Outgoing:
+def dead_letter_of(delivery: Delivery, outcome: DeadLetter, letter_queue: str, group: str) -> Outgoing:
     """Return the dead letter of a delivery: its body and headers, the error, and the origin."""
     origin_headers = delivery.origin_headers()
     # Such a message is identified by its id and its time. The handler in `on_dead_letter=` needs the time too.
-    if delivery.timed_id and target.startswith(ON_DEAD_LETTER):
+    if delivery.timed_id and letter_queue.startswith(ON_DEAD_LETTER):
         origin_headers = {**origin_headers, ORIGIN_TIME: repr(delivery.timestamp)}
     headers = dead_letter_headers(
         delivery.headers,
@@ -116,10 +116,10 @@ def dead_letter_of(delivery: Delivery, outcome: DeadLetter, target: str, group: 
         delivery.attempt,
         origin_headers,
         outcome.details,
-        target,
+        letter_queue,
     )
     return Outgoing(
-        name=target,
+        name=letter_queue,
         body=delivery.stored_body(),
         message_id=delivery.message_id,
         key=delivery.key,

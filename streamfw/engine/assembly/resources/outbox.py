@@ -123,14 +123,14 @@ class OutboxSetup:
     def _origin_of(self, name: str, outbox: Outbox, app_name: str, declared: Sequence[Declaration]) -> Origin:
         """Return what is stored with each message for the broker `name`.
 
-        Without a target, the relay of another process decides where the message goes.
+        Without an address, the relay of another process decides where the message goes.
         """
         if name not in self._with_url:
             return Origin(app_name, "", outbox.group, relays=False)
         broker = self.brokers[name]
         is_used = outbox.relay or any(declaration.broker == name for declaration in declared)
-        target = target_of(broker, app_name) if is_used or broker.url != "memory://" else ""
-        return Origin(app_name, target, outbox.group, outbox.relay)
+        address = target_of(broker, app_name) if is_used or broker.url != "memory://" else ""
+        return Origin(app_name, address, outbox.group, outbox.relay)
 
     def _needs_stamps(self, name: str) -> bool:
         """Return whether messages for a broker get stamps, by which a database can skip the copies that a relay
@@ -161,15 +161,15 @@ class OutboxSetup:
     def _slot_health(self) -> list[Component]:
         """Return the component that reports on the replication slots, if the outbox has ``emit=True``."""
         outbox = self._outbox
-        targets = [name for name in self.brokers if self.outbox_for(name)]
-        if outbox is None or not outbox.emit or not targets or any(self.mistakes()):
+        broker_names = [name for name in self.brokers if self.outbox_for(name)]
+        if outbox is None or not outbox.emit or not broker_names or any(self.mistakes()):
             return []
         store = self.brokers[outbox.store]
         if not isinstance(store, OutboxSlots):
             return []
-        for name in targets:
+        for name in broker_names:
             common_source(outbox, store, name)  # so that publishes know their slots, also without a relay
-        return [store.slot_health(outbox.store, [queue_of(name) for name in targets], outbox.group)]
+        return [store.slot_health(outbox.store, [queue_of(name) for name in broker_names], outbox.group)]
 
     def _choose_waiting(self, name: str, outbox: Outbox) -> WaitingMessages | None:
         """Return how delayed and unique messages for a broker wait in the store, or None if they do not.
@@ -191,12 +191,12 @@ class OutboxSetup:
         origin = self._origins[name]
         queue = queue_of(name)
         routes = routes_of(self.brokers[name])
-        by_target = outbox.emit and self.brokers[outbox.store].offers(RelayStore)
+        by_address = outbox.emit and self.brokers[outbox.store].offers(RelayStore)
         addresses = BrokerAddresses(
             queue, origin, normalize_aliases(outbox.aliases), partial(self._connection, outbox.store)
         )
         return WaitingMessages(
-            outbox.store, name, origin, addresses, by_target, lambda target: routes and routes.table_of(target)
+            outbox.store, name, origin, addresses, by_address, lambda topic: routes and routes.table_of(topic)
         )
 
     def outbox_for(self, broker: str) -> Outbox | None:
@@ -285,13 +285,13 @@ class OutboxSetup:
         if outbox is None or not outbox.relay or any(self.mistakes()):
             return []
         store = self.brokers[outbox.store]
-        targets = [
+        broker_names = [
             name
             for name in self.brokers
             if self.outbox_for(name) or (self._relays_former_default and name == "default")
         ]
         declarations: list[Declaration] = []
-        for name in targets:
+        for name in broker_names:
             subscribers = list(Relay(outbox, store, name, self._origins.get(name), self._forward).subscribers())
             declarations += subscribers
             if name not in self._with_url:

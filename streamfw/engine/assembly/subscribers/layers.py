@@ -252,15 +252,15 @@ def _add_recorder(
     `keep_result` remembers the handler's return value, and `store_success` stores that the job is done.
     """
     # An inbox without a transaction marks a message as handled before it is settled, so the result must be stored
-    # before that. These are the positions just inside such inboxes. `using.store` is the transaction's database.
-    inbox_positions = [
-        position for position, layer in enumerate(using.middleware, 1) if isinstance(layer, Inbox) and not using.store
+    # before that. These are the indexes just inside such inboxes. `using.store` is the transaction's database.
+    inbox_indexes = [
+        index for index, layer in enumerate(using.middleware, 1) if isinstance(layer, Inbox) and not using.store
     ]
     publishes = any(handler.declaration.publishes is not None for handler in handlers)
-    recorder = JobRecorder(keeper, using, bool(inbox_positions), publishes=publishes)
+    recorder = JobRecorder(keeper, using, bool(inbox_indexes), publishes=publishes)
     if declaration.batch is None:
-        layers.insert(max(inbox_positions, default=0), recorder.keep_result)
-    if using.store or inbox_positions:
+        layers.insert(max(inbox_indexes, default=0), recorder.keep_result)
+    if using.store or inbox_indexes:
         layers.insert(0, recorder.store_success)
     return recorder
 
