@@ -5,7 +5,7 @@ name="shop.{table}")`` returns an app that does so for two tables.
 
 It is an ordinary app with one `Wal` subscriber per table, which reads the write-ahead log through a replication slot.
 So it stops gracefully, retries, and shows health and metrics like any other app. Each handler gets a batch of changes,
-wraps them in an *envelope* (the message format), and publishes them to the target broker.
+wraps them in an envelope, and publishes them to the target broker.
 
 The slot's position moves on when the target has accepted the changes. The changes of one key are sent in the order of
 the log, and again after a failure. A truncation or a change of a key keeps its place among all other changes.

@@ -1,7 +1,6 @@
 """`SlotWatch`: a component that polls all replication slots of a server, including unused ones, for health and metrics.
 
-A slot makes the server keep its write-ahead log until the slot's reader has confirmed it. A slot is *lost* if the
-server has invalidated it. A *gap* is a part of the log that a slot's group has missed. A slot is *left* if it has
+A slot makes the server keep its write-ahead log until the slot's reader has confirmed it. A slot is *left* if it has
 stayed on the primary after reading has moved to a standby (``log_host=``).
 """
 

@@ -2,8 +2,8 @@
 peeking.
 
 If a broker cannot delay or deduplicate a message itself, the message waits as a row in a queue of the store, once for
-all groups, until it is forwarded to the broker. A *window* is the time for which a unique key rejects further messages.
-It stays in the store after its message has been forwarded.
+all groups, until it is forwarded to the broker. The window of a unique key stays in the store after its message has
+been forwarded.
 
 A purge must therefore look in two places. `remove_from_store` removes the rows that still wait. `remove_from_broker`
 removes the messages that have been forwarded, and ends their windows, so that their keys can be published again. The

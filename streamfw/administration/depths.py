@@ -4,11 +4,7 @@ A broker knows only names, groups and counts. The app's declarations add which q
 limited, and which look like a mistake. A `Place` is a broker together with these declarations. `read_depths` combines
 both into one `Depth` per queue.
 
-- A queue is *left behind* if the app no longer has its group, or no longer subscribes to its name (a *former name*).
-  Nothing reads its messages.
-- A queue with an empty group has messages that wait for the first subscriber of their name.
-- A *template* is a subscriber that is instantiated for each name that matches it.
-- The app's *store* is the database that keeps pauses and the outbox.
+A queue with an empty group has messages that wait for the first subscriber of their name.
 """
 
 from __future__ import annotations

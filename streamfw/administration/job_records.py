@@ -1,7 +1,6 @@
 """Ends the jobs whose messages an operator has removed with `purge` or `discard`.
 
-A job is a message whose state is kept as a *record* in a database, the store. That record would stay open for ever once
-its message is gone. So a removal takes these steps:
+A job's record would stay open for ever once its message is gone. So a removal takes these steps:
 
 - `find_job_records` decides whether the queue's messages have records, and in which store.
 - `JobRecords.end_jobs` ends the records of each batch of removed messages.
@@ -10,8 +9,8 @@ its message is gone. So a removal takes these steps:
 A record shows the outcome in one consumer group. So a removal from another group must leave it alone, and a record
 whose group is unknown stays open ("undecided").
 
-If the jobs belong to a set (a batch of jobs), a running worker completes that set later. An operator may also make a
-message a dead letter; `letter` is then that outcome.
+If the jobs belong to a set, a running worker completes that set later. An operator may also make a message a dead
+letter; `letter` is then that outcome.
 """
 
 from __future__ import annotations

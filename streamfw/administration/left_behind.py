@@ -1,10 +1,10 @@
-"""Finds messages that no process reads any more, because a deploy has changed the app. They are *left behind*.
+"""Finds the messages that a deploy has left behind.
 
 The app's log, ``status --app`` and the dashboard all use these rules. There are two cases:
 
 - The app or a group was renamed. The messages wait at one of the app's names, for a group that the app no longer has.
   Nothing is left behind in a log that a new group reads from its beginning, because that group gets the messages too.
-- A subscriber was removed or now reads another name. The messages wait for one of the app's groups, at a *former name*.
+- A subscriber was removed or now reads another name. The messages wait for one of the app's groups, at a former name.
 
 Such a queue may also belong to another service, so it is reported only if it shows no sign of a reader. `in_work`
 counts the messages that consumers have fetched and not yet settled.

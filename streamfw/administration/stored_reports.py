@@ -3,8 +3,8 @@
 With them, these tools see the processes without querying each over HTTP. `streamfw.app.process_report` writes the
 reports.
 
-A process is *silent* if it has not renewed its report for `SILENT_AFTER_SECONDS` seconds. It may have been killed. A
-missing row proves nothing, because a process may have its report turned off, or lack the right to write.
+A process counts as silent after `SILENT_AFTER_SECONDS` seconds without a renewal. It may have been killed. A missing
+row proves nothing, because a process may have its report turned off, or lack the right to write.
 """
 
 from __future__ import annotations

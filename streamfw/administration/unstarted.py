@@ -1,6 +1,6 @@
 """Counts the messages of a group that are fetched but not started, for ``status`` and the dashboard.
 
-A broker counts a message as *in work* once a process has fetched it, even if it then waits for long in that process.
+A broker counts a message as in work once a process has fetched it, even if it then waits for long in that process.
 The queue would look empty although nothing moves. So the backlog and the age of a queue also cover these *unstarted*
 messages, and the messages of an outbox until their broker has them.
 

@@ -6,9 +6,9 @@ while it should poll, and `viewed` while a page is open.
 A `BrokerWatcher` has up to two connections. The first takes the readings in `_poll`, and is opened again after a
 failure. The second is lent to HTTP requests (`lend_connection`).
 
-Counting large queues is expensive, so a slow reading is followed by a *cooldown*, a pause in proportion to its
-duration. During the cooldown the watcher only checks that the broker answers, and reads the reports that the app's
-processes have stored there.
+Counting large queues is expensive, so a slow reading is followed by a cooldown in proportion to its duration. During
+the cooldown the watcher only checks that the broker answers, and reads the reports that the app's processes have stored
+there.
 """
 
 from __future__ import annotations

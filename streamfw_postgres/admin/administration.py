@@ -1,14 +1,14 @@
 """The commands for operators on a Postgres broker, such as status, peek and purge, for queues and for log tables.
 
-A *log* here is a table that keeps its messages, from which `Shared` subscribers claim them. It is not the write-ahead
-log. Each group of a name either reads its log (a *shared group*) or has a queue. `PostgresAdministration` finds out
-which, handles the shared groups, and leaves all queues to the core's `DatabaseAdministration`.
+A log here is a log table, and not the write-ahead log. Each group of a name either reads its log (a shared group) or
+has a queue. `PostgresAdministration` finds out which, handles the shared groups, and leaves all queues to the core's
+`DatabaseAdministration`.
 
-A shared group's state is in its journal. `inspect_group` loads that into a *replica*, and raises `Removed` if the group
+A shared group's state is in its journal. `inspect_group` loads that into a replica, and raises `Removed` if the group
 is unknown.
 
-Each log also has a queue with the group `INTAKE`. Messages wait there until a reader moves them into the log, and
-delayed messages wait there until they are due.
+A log's intake has the group `INTAKE`. Messages wait there until a reader moves them into the log, and delayed messages
+wait there until they are due.
 """
 
 from __future__ import annotations

@@ -43,10 +43,7 @@ def _wal_sources(subscriptions: Sequence[Subscription]) -> list[tuple[LogSource,
 
 
 class SlotCommands(Details):
-    """The commands for replication slots. The methods raise `BrokerError`.
-
-    A *gap* records that the subscribers of a slot may have missed changes.
-    """
+    """The commands for replication slots. The methods raise `BrokerError`."""
 
     def __init__(self, access: DatabaseAccess, readers: LogReaders) -> None:
         self._access = access

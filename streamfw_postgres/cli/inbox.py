@@ -1,4 +1,4 @@
-"""``streamfw postgres inbox``: counts or prunes the inbox's *marks*, its records of handled messages."""
+"""``streamfw postgres inbox``: counts or prunes the inbox's marks."""
 
 from __future__ import annotations
 

@@ -162,7 +162,7 @@ def _pause_or_resume(name: str, url: str | None, app: str | None, group: str | N
     """Pause or resume the groups of a name, and print which ones.
 
     There are two kinds of pause. This command normally sets a flag of the group in the queue tables. ``streamfw pause``
-    writes a *stored pause* instead, which works for every broker. A resume ends both kinds.
+    writes a stored pause instead, which works for every broker. A resume ends both kinds.
     """
     if app is not None and _needs_stored_pause(name, url, app):
         set_paused(name, url, app, group, paused=paused)

@@ -1,7 +1,7 @@
 """``streamfw postgres wal|reshard|slots|copy``: the commands for subscribers that read the write-ahead log.
 
-They manage replication slots and publications. A *gap* records that the subscribers of a slot may have missed changes.
-It is reported until an operator accepts it. `POSTGRES.on` runs a function on a connection to a broker.
+They manage replication slots and publications. A gap is reported until an operator accepts it. `POSTGRES.on` runs a
+function on a connection to a broker.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Publishes unique messages outside of transactions, and removes the keys of finished ones.
 
-A *unique message* has a unique key, and only one message with that key waits at a time. The table ``unique_key`` has a
-row for each key. A *window* is a time during which the key stays taken, even after its message was handled.
+The table ``unique_key`` has a row for each unique key.
 
 Handling a message does not delete its key. A periodic *sweep* reads the table in pages, and deletes the keys whose
 messages are gone and whose window is over.
