@@ -6,7 +6,7 @@ one message.
 - All messages, without their ids: the server purges each queue by itself.
 - All messages, with their ids: a purge reports no ids, so the messages are taken and acknowledged one by one.
 - One message by its id: AMQP cannot address a single message. So messages are taken in order until it is found, and the
-  others return to their positions.
+  others return to their places.
 
 A queue with a single active consumer gives messages only to that consumer. So in the last two cases its group must be
 stopped. Messages that a consumer has already fetched are invisible here, and stay.

@@ -34,7 +34,7 @@ _FIRST_CRASH: Final = Exemption(
     ("crash counts",), "the first crash is not counted, because that would cost a write per message"
 )
 # This exemption and the next are for an ordered quorum queue with a low delivery limit. Its messages must keep their
-# positions, so they cannot be published again to reset the server's delivery count.
+# places, so they cannot be published again to reset the server's delivery count.
 _RESTARTS_COUNT: Final = Exemption(
     ("many restarts",),
     "the queue counts each restart as a delivery, so a retry that waits through more than delivery_limit= "

@@ -182,7 +182,7 @@ class RedisClient:
 
     async def _call_and_confirm(self, socket: Socket, packed: bytes) -> Any:
         assert self._replicas is not None
-        with socket.held():
+        with socket.kept_open():
             reply = await self.call_on(socket, packed)
             if reply[0]:
                 await self._replicas.confirm(socket)

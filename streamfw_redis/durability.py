@@ -145,7 +145,7 @@ class Durability:
         return _sync_warnings(settings)
 
     async def refusals(self, messages: Sequence[Outgoing], *, are_sent: bool = False) -> dict[int, PublishError]:
-        """Return the errors of the messages that the server could lose, by their position.
+        """Return the errors of the messages that the server could lose, by their index.
 
         The error is transient, and the settings are read again first. So an outbox keeps its messages, and publishing
         resumes as soon as the server is mended. `are_sent`: the server has the messages already.

@@ -146,7 +146,7 @@ def name_mistake(name: str) -> str | None:
 
 
 def group_keys(name: str, group: str) -> tuple[bytes, ...]:
-    """Return the six keys of a group, which callers pick by position.
+    """Return the six keys of a group, which callers pick by index.
 
     They are: 0 the shared stream, 1 ``own``, 2 ``members``, 3 ``recovered``, 4 ``due`` and 5 ``returned``.
     """

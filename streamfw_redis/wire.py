@@ -40,7 +40,7 @@ class Socket(asyncio.Protocol):
         self.pending: deque[tuple[asyncio.Future[Any], asyncio.TimerHandle]] = deque()
         self.broken: OSError | None = None  # why the connection has ended
         self.is_retired = False  # it ends after its last reply
-        self._holders = 0  # callers within `held`
+        self._holders = 0  # callers within `kept_open`
         self.last_received_at = time.monotonic()  # when the server has last sent anything
         self.hello: dict[bytes, Any] = {}  # the reply to HELLO
         # Gets data that is no reply to a command. By default, that is an error such as the one at ``maxclients``.
@@ -69,7 +69,7 @@ class Socket(asyncio.Protocol):
                 self.retire()
 
     @contextmanager
-    def held(self) -> Iterator[None]:
+    def kept_open(self) -> Iterator[None]:
         """Keep the connection open for several commands in a row, even if it is retired meanwhile."""
         self._holders += 1
         try:

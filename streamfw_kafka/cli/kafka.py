@@ -153,8 +153,8 @@ def seek(
 ) -> None:
     """Move a stopped group to another position of a topic."""
     position = _parse_position(to)
-    target = _KAFKA.broker(broker, app, topic)
-    moved = _KAFKA.on(target, lambda connection: connection.seek_group(group, topic, position, new=new))
+    chosen = _KAFKA.broker(broker, app, topic)
+    moved = _KAFKA.on(chosen, lambda connection: connection.seek_group(group, topic, position, new=new))
     if json:
         say_json(moved)
         return
@@ -215,20 +215,20 @@ def forget(
 ) -> None:
     """Forget a group that is not used any more, or a topic that it no longer reads, with its positions and waiting
     retries. The group loses its unread messages."""
-    target = _KAFKA.broker(broker, app, topic)
-    (group_status,), suggestions = _KAFKA.on(target, lambda connection: _read_groups(connection, [group]))
+    chosen = _KAFKA.broker(broker, app, topic)
+    (group_status,), suggestions = _KAFKA.on(chosen, lambda connection: _read_groups(connection, [group]))
     if suggestions:
         raise CommandError(f"no such group: {group!r}{suggestions[group]}")
     _print_what_is_lost(group_status, topic)
-    if topic is None and not _KAFKA.on(target, lambda kafka: kafka.cluster.access.is_unrestricted()):
+    if topic is None and not _KAFKA.on(chosen, lambda kafka: kafka.cluster.access.is_unrestricted()):
         say(
             "It also loses its positions in topics that access rules hide from this user; --topic keeps those.",
             "yellow",
         )
     if not yes:
-        confirm_on(target, f"Forget group {one_line(group)}{f' in {one_line(topic)}' if topic else ''}?")
+        confirm_on(chosen, f"Forget group {one_line(group)}{f' in {one_line(topic)}' if topic else ''}?")
     unsettled = _KAFKA.on(
-        target, lambda kafka: kafka.forget_group(group) if topic is None else kafka.withdraw(topic, group)
+        chosen, lambda kafka: kafka.forget_group(group) if topic is None else kafka.withdraw(topic, group)
     )
     say(f"Forgotten; it had not done {counted(unsettled, 'message')}.")
 

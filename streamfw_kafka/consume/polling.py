@@ -53,7 +53,7 @@ class PartitionPoller:
                 return records
             ready = self._damaged.undamaged(ready)
 
-        # Give the unserved partitions a turn, without waiting. If they have nothing, a new round begins.
+        # Read only the unserved partitions, without waiting. If they have nothing, a new round begins.
         records = {}
         unserved = [tp for tp in ready if tp not in self._served]
         if 0 < len(unserved) < len(ready):

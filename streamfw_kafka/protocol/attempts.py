@@ -108,7 +108,7 @@ _ERRORS_DECODER: Final = msgspec.json.Decoder(list[str])
 _DELAYS_DECODER: Final = msgspec.json.Decoder(list[_Count])
 
 
-def is_held(text: str) -> bool:
+def has_holder(text: str) -> bool:
     """Return whether the text of a commit names a source that may be handling the partition's messages."""
     return " held=" in text
 

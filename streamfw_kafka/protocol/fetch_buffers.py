@@ -30,7 +30,7 @@ READ_BYTES: Final = 8 << 20
 """After unpacking so many bytes, a read returns. Its source then compares the bodies with ``max_bytes``."""
 _ABORT_MARKER: Final = b"\0\0"  # the type in the key of a control record, after two bytes for its version
 _FETCH_API_KEY: Final = 1
-# Byte positions in a batch of any format. The length has 4 bytes, and counts what follows it. The format is Kafka's
+# Byte indexes in a batch of any format. The length has 4 bytes, and counts what follows it. The format is Kafka's
 # "magic" byte, and is 2 today.
 _LENGTH_AT = 8
 _FORMAT_AT = 16
@@ -176,11 +176,11 @@ def cut_at_format_change(data: bytes) -> bytes:
     aiokafka's C code parses all batches in the format of the first one, and would call the later ones damaged. The next
     fetch gets the rest.
     """
-    position = 0
+    byte_index = 0
     # Skip over the batches of an old format.
-    while position + _FORMAT_AT < len(data) and data[position + _FORMAT_AT] < 2:
-        position += _LENGTH_AT + 4 + int.from_bytes(data[position + _LENGTH_AT : position + _LENGTH_AT + 4])
-    return data[:position] if position else data
+    while byte_index + _FORMAT_AT < len(data) and data[byte_index + _FORMAT_AT] < 2:
+        byte_index += _LENGTH_AT + 4 + int.from_bytes(data[byte_index + _LENGTH_AT : byte_index + _LENGTH_AT + 4])
+    return data[:byte_index] if byte_index else data
 
 
 def readable_batches(tp: TopicPartition, response: Any, data: bytes, budget: UnpackBudget) -> Iterator[Iterable[Any]]:

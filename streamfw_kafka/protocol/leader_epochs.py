@@ -82,12 +82,12 @@ def last_batch(data: bytes, before: float = math.inf) -> tuple[int, int]:
     Old message formats have no epoch.
     """
     epoch_and_end = (NO_EPOCH, 0)
-    position = 0
+    byte_index = 0
     size = len(data)
-    while position + _BATCH_HEADER.size <= size:
-        first_offset, length, epoch, magic, distance = _BATCH_HEADER.unpack_from(data, position)
-        position += _UNCOUNTED_BYTES + length
-        if length <= 0 or position > size or first_offset >= before:
+    while byte_index + _BATCH_HEADER.size <= size:
+        first_offset, length, epoch, magic, distance = _BATCH_HEADER.unpack_from(data, byte_index)
+        byte_index += _UNCOUNTED_BYTES + length
+        if length <= 0 or byte_index > size or first_offset >= before:
             break
         if magic >= 2:  # `magic` is the version of the format
             epoch_and_end = epoch, first_offset + distance + 1

@@ -50,7 +50,7 @@ class TolerantRecords:
     def __init__(self, data: bytes) -> None:
         self._data = data
         self._records = MemoryRecords(data)
-        self._position = 0
+        self._byte_index = 0
 
     def has_next(self) -> bool:
         """Return whether there is another batch."""
@@ -67,10 +67,10 @@ class TolerantRecords:
         if batch is None:
             return None
         # Keep the batch's raw bytes too, for the slow path.
-        (length,) = struct.unpack_from(">i", self._data, self._position + _LENGTH_AT)
-        start = self._position
-        self._position = self._position + _UNCOUNTED_BYTES + length
-        return _TolerantBatch(batch, memoryview(self._data)[start : self._position])
+        (length,) = struct.unpack_from(">i", self._data, self._byte_index + _LENGTH_AT)
+        start = self._byte_index
+        self._byte_index = self._byte_index + _UNCOUNTED_BYTES + length
+        return _TolerantBatch(batch, memoryview(self._data)[start : self._byte_index])
 
 
 class _TolerantBatch:
@@ -110,23 +110,23 @@ def _decode_records(data: memoryview) -> Iterator[DecodedRecord]:
     batch = default_records._DefaultRecordBatchPy(data)
     batch._maybe_uncompress()
     buffer = batch._buffer
-    position = batch._pos
+    byte_index = batch._pos
     count = batch._num_records
     append_time = batch.max_timestamp if batch.timestamp_type == batch.LOG_APPEND_TIME else None
 
     def read_varint() -> int:
-        nonlocal position
-        value, position = decode_varint(buffer, position)
+        nonlocal byte_index
+        value, byte_index = decode_varint(buffer, byte_index)
         return int(value)
 
     def read_bytes() -> bytes | None:
-        nonlocal position
+        nonlocal byte_index
         length = read_varint()
         if length < 0:  # null
             return None
-        start = position
-        position = position + length
-        return bytes(buffer[start:position])
+        start = byte_index
+        byte_index = byte_index + length
+        return bytes(buffer[start:byte_index])
 
     for _ in range(count):
         read_varint()  # length

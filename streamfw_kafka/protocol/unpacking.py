@@ -35,7 +35,7 @@ _BYTES_BESIDE_BODY: Final = 4 << 20  # room for the key, the headers and the oth
 
 _CODECS: Final = {1: "gzip", 2: "snappy", 3: "lz4", 4: "zstd"}
 _CODEC_MASK: Final = 0x07
-# Byte positions in a batch. The length has 4 bytes, and counts what follows it.
+# Byte indexes in a batch. The length has 4 bytes, and counts what follows it.
 _LENGTH_AT: Final = 8
 _UNCOUNTED_BYTES: Final = 12
 _FORMAT_AT: Final = 16
@@ -150,13 +150,13 @@ def _snappy_size(packed: memoryview) -> int:
     if bytes(packed[: len(_XERIAL_MAGIC)]) != _XERIAL_MAGIC:
         return int(cramjam.snappy.decompress_raw_len(packed))
     size = 0
-    position = _XERIAL_HEADER_BYTES
-    while position < len(packed):
-        (length,) = _INT32.unpack_from(packed, position)
+    byte_index = _XERIAL_HEADER_BYTES
+    while byte_index < len(packed):
+        (length,) = _INT32.unpack_from(packed, byte_index)
         if length < 0:
             raise struct.error("a block has a negative length")
-        position += _INT32.size + length
-        size += cramjam.snappy.decompress_raw_len(packed[position - length : position])
+        byte_index += _INT32.size + length
+        size += cramjam.snappy.decompress_raw_len(packed[byte_index - length : byte_index])
     return size
 
 

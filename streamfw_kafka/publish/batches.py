@@ -1,6 +1,6 @@
 """The state of publishing: calls that wait, batches, and the topics and partitions they go to.
 
-A `TargetTopic` has a `SendQueue` for each partition. A queue has `RecordBatch` objects, and each batch has the messages
+A `KnownTopic` has a `SendQueue` for each partition. A queue has `RecordBatch` objects, and each batch has the messages
 of one or more `PublishCall` objects, which wait for their results.
 
 `KafkaPublisher` creates the calls and the topics. `BatchSender` fills and sends the batches, and its module explains
@@ -101,10 +101,10 @@ class SendQueue:
     - `backoff`: seconds to wait after a failure (0: none). `last_error`: that failure.
     """
 
-    __slots__ = ("backoff", "batches", "identity", "is_active", "last_error", "partition", "sequence", "target")
+    __slots__ = ("backoff", "batches", "identity", "is_active", "last_error", "partition", "sequence", "topic")
 
-    def __init__(self, target: TargetTopic, partition: int) -> None:
-        self.target = target
+    def __init__(self, topic: KnownTopic, partition: int) -> None:
+        self.topic = topic
         self.partition = partition
         self.batches: deque[RecordBatch] = deque()
         self.is_active = False
@@ -114,8 +114,8 @@ class SendQueue:
         self.last_error: BrokerError | None = None
 
 
-class TargetTopic:
-    """A topic that we publish to.
+class KnownTopic:
+    """A topic that we publish to, and whose leaders are known.
 
     - `sticky_partition`: the partition that gets records without a key at the moment.
     - `max_batch_bytes`: the largest size of a batch, in bytes.

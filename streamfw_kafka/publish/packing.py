@@ -15,7 +15,7 @@ from typing import Final
 from aiokafka import codec
 from aiokafka.record.util import calc_crc32c
 
-# Byte positions in a batch. The length and the checksum each cover all that follows them.
+# Byte indexes in a batch. The length and the checksum each cover all that follows them.
 _LENGTH_AT: Final = 8
 _CHECKSUM_AT: Final = 17
 _CODEC_AT: Final = 22

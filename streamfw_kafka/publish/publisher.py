@@ -1,8 +1,7 @@
 """Publishing: checks messages, finds their topics, and returns an error or None per message.
 
-A *target* is a topic whose leaders are known (`TargetTopic`). A message to a target goes to `BatchSender` at once,
-which batches and sends it. A message to any other topic waits, in order, until a background task has looked that topic
-up.
+A message to a topic whose leaders are known (`KnownTopic`) goes to `BatchSender` at once, which batches and sends it. A
+message to any other topic waits, in order, until a background task has looked that topic up.
 
 Another background task refreshes the leaders every `metadata_age` seconds, and whenever the sender has had a failure.
 """
@@ -32,7 +31,7 @@ from streamfw_kafka.errors import concerns_message
 from streamfw_kafka.protocol.records import Pairs, encode_key_and_headers, value_of
 from streamfw_kafka.settings import Settings
 
-from .batches import BATCH_BYTES, PendingMessage, PublishCall, TargetTopic
+from .batches import BATCH_BYTES, KnownTopic, PendingMessage, PublishCall
 from .sender import BatchSender
 
 log = logging.getLogger("streamfw.kafka")
@@ -52,7 +51,7 @@ class KafkaPublisher:
     def __init__(self, settings: Settings, cluster: Cluster) -> None:
         self._settings = settings
         self._cluster = cluster
-        self._targets: dict[str, TargetTopic] = {}
+        self._known_topics: dict[str, KnownTopic] = {}
         self._unrouted: dict[str, list[PendingMessage]] = {}  # messages whose topic is still being looked up
         self._tasks = cluster.tasks.child()  # the background tasks
         self._lookups = self._tasks.child()  # those of them that query a topic for waiting messages
@@ -72,11 +71,11 @@ class KafkaPublisher:
             return ()
         call = PublishCall(len(messages))
         for index, message in enumerate(messages):
-            target = self._targets.get(message.name)
-            if target is None:
+            topic = self._known_topics.get(message.name)
+            if topic is None:
                 self._wait_for_topic((call, index, message))
             else:
-                self._encode_and_add(target, call, index, message)
+                self._encode_and_add(topic, call, index, message)
         try:
             await call.done
         except asyncio.CancelledError:
@@ -86,7 +85,7 @@ class KafkaPublisher:
         errors = call.errors
         return () if errors is None else [errors.get(index) for index in range(len(messages))]
 
-    def _encode_and_add(self, target: TargetTopic, call: PublishCall, index: int, message: Outgoing) -> None:
+    def _encode_and_add(self, topic: KnownTopic, call: PublishCall, index: int, message: Outgoing) -> None:
         try:
             key, body, headers = record_of(message, self._settings)
         except PublishError as error:
@@ -94,7 +93,7 @@ class KafkaPublisher:
             call.set_error(index, error.with_traceback(None))
             return
         assert self._sender is not None  # created with the first topic
-        self._sender.add(target, (call, index, message), key, body, headers)
+        self._sender.add(topic, (call, index, message), key, body, headers)
 
     @staticmethod
     def _fail(
@@ -126,19 +125,19 @@ class KafkaPublisher:
         """Find a topic, and pass the messages that wait for it to the sender, or fail them."""
         try:
             # A message that need not be `kept` for later subscribers, such as a reply, creates no topic.
-            target = await self._find_topic(name, create=any(message.kept for _, _, message in self._unrouted[name]))
+            topic = await self._find_topic(name, create=any(message.kept for _, _, message in self._unrouted[name]))
         except BrokerError as error:
             for call, index, message in self._unrouted.pop(name):
                 self._fail(call, index, message, publish_error_type(error), str(error), error)
             return
         # All in one step, so that no later message overtakes the waiting ones.
         self._ensure_sender()
-        self._targets[name] = target
+        self._known_topics[name] = topic
         for call, index, message in self._unrouted.pop(name):
             if not call.done.done():  # otherwise its caller has given up
-                self._encode_and_add(target, call, index, message)
+                self._encode_and_add(topic, call, index, message)
 
-    async def _find_topic(self, name: str, create: bool) -> TargetTopic:
+    async def _find_topic(self, name: str, create: bool) -> KnownTopic:
         """Find the topic. With `create`, create it if the settings allow that. Retries for `publish_timeout`. Raises
         `BrokerError`."""
         loop = asyncio.get_running_loop()
@@ -147,7 +146,7 @@ class KafkaPublisher:
         while True:
             try:
                 async with asyncio.timeout_at(deadline):
-                    return TargetTopic(name, await self._cluster.ensure_topic(name, create), loop.time())
+                    return KnownTopic(name, await self._cluster.ensure_topic(name, create), loop.time())
             except TimeoutError:
                 raise self._cluster.nodes.timeout_error(f"asking for topic {name!r}") from None
             except BrokerUnavailable:
@@ -167,49 +166,49 @@ class KafkaPublisher:
                 "looking for the leaders of topics", self._refresh_leaders, age, first=age, wake=self._leaders_stale
             )
 
-    def _on_stale(self, target: TargetTopic) -> None:
+    def _on_stale(self, topic: KnownTopic) -> None:
         self._leaders_stale.set()
 
     async def _refresh_leaders(self) -> None:
         """Refresh the leaders of all topics."""
         try:
-            leaders_by_topic = await self._cluster.fetch_leaders(list(self._targets), strict=False)
+            leaders_by_topic = await self._cluster.fetch_leaders(list(self._known_topics), strict=False)
             for name, leaders in leaders_by_topic.items():
-                self._update_target(name, leaders)
+                self._update_topic(name, leaders)
         except BrokerUnavailable:
             pass  # publishers get their own timeout
         except BrokerError as error:
             log.warning("Kafka: the leaders of topics are not known: %s", error)
         await asyncio.sleep(_MIN_LOOKUP_GAP_SECONDS)
 
-    def _update_target(self, name: str, leaders: Leaders | None) -> None:
+    def _update_topic(self, name: str, leaders: Leaders | None) -> None:
         """Take over a topic's leaders. A topic that stays missing (None) is marked as deleted and forgotten."""
-        target = self._targets[name]
+        topic = self._known_topics[name]
         if leaders is not None:
-            target.update(leaders)
+            topic.update(leaders)
             return
         now = asyncio.get_running_loop().time()
-        if target.missing_since is None:
-            target.missing_since = now
+        if topic.missing_since is None:
+            topic.missing_since = now
         # Believe it only if the topic has been missing for a while, and is not so new that some nodes may not know it.
-        if now - target.missing_since < _CONFIRM_DELETION_SECONDS or now - target.found_at <= _NEW_TOPIC_SECONDS:
-            asyncio.get_running_loop().call_later(_CONFIRM_DELETION_SECONDS, self._on_stale, target)  # query again
+        if now - topic.missing_since < _CONFIRM_DELETION_SECONDS or now - topic.found_at <= _NEW_TOPIC_SECONDS:
+            asyncio.get_running_loop().call_later(_CONFIRM_DELETION_SECONDS, self._on_stale, topic)  # query again
             return
-        target.is_deleted = True
-        del self._targets[name]
+        topic.is_deleted = True
+        del self._known_topics[name]
         assert self._sender is not None
         self._sender.start_next_epoch()  # if the topic is found again, its sequence numbers restart at 0
 
     # -- too large
 
-    def _on_too_large(self, target: TargetTopic, entry: PendingMessage, size: int, error: BrokerError) -> None:
+    def _on_too_large(self, topic: KnownTopic, entry: PendingMessage, size: int, error: BrokerError) -> None:
         call, index, message = entry
         if message.stored and self._settings.max_batch is not None and size > self._settings.max_batch:
             call.set_error(index, _beyond_max_request(message, size, self._settings.max_batch, self._settings))
         else:
-            self._lookups.spawn("asking for a topic's limit", self._fail_too_large(target, entry, size, error))
+            self._lookups.spawn("asking for a topic's limit", self._fail_too_large(topic, entry, size, error))
 
-    async def _fail_too_large(self, target: TargetTopic, entry: PendingMessage, size: int, error: BrokerError) -> None:
+    async def _fail_too_large(self, topic: KnownTopic, entry: PendingMessage, size: int, error: BrokerError) -> None:
         """Fail a message with `TooLarge`, which names the topic's limit if that can be queried.
 
         `size` is that of the refused batch, which may have been compressed.
@@ -217,13 +216,13 @@ class KafkaPublisher:
         call, index, message = entry
         limit = None
         try:
-            limit = await self._fetch_size_limit(target)
+            limit = await self._fetch_size_limit(topic)
         finally:  # the message gets its result even if the query is cancelled
             comparison = (
                 f"larger than {MAX_MESSAGE_BYTES_KEY}={limit}" if limit else f"too large for {MAX_MESSAGE_BYTES_KEY}"
             )
             text = (
-                f"its record, with a body of {len(message.body or b'')} bytes, is {comparison} of topic {target.name!r}"
+                f"its record, with a body of {len(message.body or b'')} bytes, is {comparison} of topic {topic.name!r}"
             )
             if message.stored:
                 text += f", even when compressed; raise the topic's {MAX_MESSAGE_BYTES_KEY} above {size}"
@@ -232,15 +231,15 @@ class KafkaPublisher:
             failure.__cause__ = error
             call.set_error(index, failure)
 
-    async def _fetch_size_limit(self, target: TargetTopic) -> int | None:
+    async def _fetch_size_limit(self, topic: KnownTopic) -> int | None:
         """Return the largest batch that the topic accepts, and keep later batches below it."""
         try:
-            value = await self._cluster.topic_config(target.name, MAX_MESSAGE_BYTES_KEY)
+            value = await self._cluster.topic_config(topic.name, MAX_MESSAGE_BYTES_KEY)
         except BrokerError:  # the user may lack the right to query it
             return None
         if value is None or not value.isdecimal():
             return None
-        target.max_batch_bytes = min(BATCH_BYTES, int(value))
+        topic.max_batch_bytes = min(BATCH_BYTES, int(value))
         return int(value)
 
     # -- closing

@@ -59,7 +59,7 @@ from streamfw_kafka.protocol.nodes import Nodes
 from streamfw_kafka.protocol.records import KEY_HASHES, Pairs, encode_key_and_headers, value_of
 from streamfw_kafka.settings import Compression, Settings
 
-from .batches import PendingMessage, ProducerIdentity, RecordBatch, SendQueue, TargetTopic
+from .batches import KnownTopic, PendingMessage, ProducerIdentity, RecordBatch, SendQueue
 from .packing import pack
 
 log = logging.getLogger("streamfw.kafka")
@@ -112,8 +112,8 @@ class BatchSender:
         self,
         nodes: Nodes,
         settings: Settings,
-        on_stale: Callable[[TargetTopic], None],
-        on_too_large: Callable[[TargetTopic, PendingMessage, int, BrokerError], None],
+        on_stale: Callable[[KnownTopic], None],
+        on_too_large: Callable[[KnownTopic, PendingMessage, int, BrokerError], None],
         owner: Supervisor,
     ) -> None:
         self._nodes = nodes
@@ -138,7 +138,7 @@ class BatchSender:
     # -- adding records
 
     def add(
-        self, target: TargetTopic, entry: PendingMessage, key: bytes | None, body: bytes | None, headers: Pairs
+        self, topic: KnownTopic, entry: PendingMessage, key: bytes | None, body: bytes | None, headers: Pairs
     ) -> None:
         """Append a record to the partition of its key, or to the current one if it has no key.
 
@@ -146,9 +146,9 @@ class BatchSender:
         published together share a batch, and over time all partitions get the same share.
         """
         if key is None:
-            queue = target.queues[target.sticky_partition]
+            queue = topic.queues[topic.sticky_partition]
         else:
-            queue = target.queues[(self._hash(key) & self._mask) % len(target.leaders)]
+            queue = topic.queues[(self._hash(key) & self._mask) % len(topic.leaders)]
         now = self._loop.time()
         if queue.batches:
             batch = queue.batches[-1]
@@ -157,9 +157,9 @@ class BatchSender:
                     return
                 batch.open_until = now  # full
                 if key is None:
-                    target.advance_sticky_partition()
-                    queue = target.queues[target.sticky_partition]
-        batch = self._new_batch(target, now, now + self._settings.publish_timeout)
+                    topic.advance_sticky_partition()
+                    queue = topic.queues[topic.sticky_partition]
+        batch = self._new_batch(topic, now, now + self._settings.publish_timeout)
         # A new batch takes any record, unless a header name is not UTF-8. That needs the builder in Python.
         if not self._append(batch, entry, key, body, headers):
             batch = self._rebuild(batch, [entry], self._builder_arguments)
@@ -185,18 +185,18 @@ class BatchSender:
         entries.append(entry)
         return True
 
-    def _new_batch(self, target: TargetTopic, now: float, deadline: float) -> RecordBatch:
+    def _new_batch(self, topic: KnownTopic, now: float, deadline: float) -> RecordBatch:
         return RecordBatch(
-            DefaultRecordBatchBuilder(*self._builder_arguments, min(target.max_batch_bytes, self._max_request_bytes)),
+            DefaultRecordBatchBuilder(*self._builder_arguments, min(topic.max_batch_bytes, self._max_request_bytes)),
             now,
             deadline,
         )
 
     def _schedule(self, queue: SendQueue) -> None:
         """Schedule the first batch with the node that leads the partition."""
-        number = queue.target.leader(queue.partition)
+        number = queue.topic.leader(queue.partition)
         if number < 0:
-            self._back_off(queue, BrokerUnavailable(f"Kafka: {queue.target.name}-{queue.partition} has no leader"))
+            self._back_off(queue, BrokerUnavailable(f"Kafka: {queue.topic.name}-{queue.partition} has no leader"))
             return
         node = self._leaders.get(number)
         if node is None:
@@ -247,7 +247,7 @@ class BatchSender:
         """
         await asyncio.sleep(min(throttle, 0.1))
         for queue in node.ready:
-            where = f"{queue.target.name}-{queue.partition}"
+            where = f"{queue.topic.name}-{queue.partition}"
             queue.last_error = BrokerUnavailable(f"Kafka: publishing to {where}: {describe_throttle(throttle)}")
         node.ready = deque(queue for queue in node.ready if self._first_live_batch(queue) is not None)
 
@@ -286,8 +286,8 @@ class BatchSender:
             batch = self._first_live_batch(queue)
             if batch is None:
                 continue
-            if queue.partition == queue.target.sticky_partition:
-                queue.target.advance_sticky_partition()
+            if queue.partition == queue.topic.sticky_partition:
+                queue.topic.advance_sticky_partition()
             taken.append((queue, batch))
             # A batch that is sent again keeps its bytes, and so its sequence number.
             batch_size = len(batch.data or self._build_with_sequence(queue, batch, identity))
@@ -337,7 +337,7 @@ class BatchSender:
         # Each result starts with (partition, error code). A missing one counts as -1, an unknown error.
         by_partition = {(topic, result[0]): result for topic, answers in response.topics for result in answers}
         for queue, batch in taken:
-            _, code, *other_fields = by_partition.get((queue.target.name, queue.partition), (queue.partition, -1))
+            _, code, *other_fields = by_partition.get((queue.topic.name, queue.partition), (queue.partition, -1))
             # The server's message, in versions that have one.
             self._handle_result(queue, batch, code, other_fields[4] if len(other_fields) > 4 else None)
 
@@ -346,7 +346,7 @@ class BatchSender:
         now = self._loop.time()
         for queue, batch in taken:
             if batch.deadline <= now and batch.entries:
-                timeout = self._nodes.timeout_error(f"publishing to {queue.target.name}-{queue.partition}")
+                timeout = self._nodes.timeout_error(f"publishing to {queue.topic.name}-{queue.partition}")
                 self._fail_all(batch, OutcomeUnknown, timeout)
                 batch.entries = []
                 batch.maybe_stored = True
@@ -354,7 +354,7 @@ class BatchSender:
     def _build_request(self, taken: Iterable[tuple[SendQueue, RecordBatch]]) -> ProduceRequest:
         topics: dict[str, list[tuple[int, Any]]] = {}
         for queue, batch in taken:
-            topics.setdefault(queue.target.name, []).append((queue.partition, batch.data))
+            topics.setdefault(queue.topic.name, []).append((queue.partition, batch.data))
         # No transactional id, and acks=-1: all in-sync replicas. The server waits for them for 90% of our own timeout,
         # so that its response can name the reason.
         return ProduceRequest(None, -1, round(self._settings.request_timeout * 900), list(topics.items()))
@@ -373,7 +373,7 @@ class BatchSender:
                     call.done.set_result(None)
             self._schedule_or_release(queue)
             return
-        action = f"publishing to {queue.target.name}-{queue.partition}"
+        action = f"publishing to {queue.topic.name}-{queue.partition}"
         cause = response_error(code, server_message)
         error = translate_error(cause, action)
         error.__cause__ = cause
@@ -421,7 +421,7 @@ class BatchSender:
                 self._start_packing(queue, batch, error)
                 return
             if is_too_large and batch.entries:
-                self._on_too_large(queue.target, batch.entries[0], len(batch.data or b""), error)
+                self._on_too_large(queue.topic, batch.entries[0], len(batch.data or b""), error)
             else:
                 self._fail_all(batch, Rejected, error)
         self._schedule_or_release(queue)
@@ -437,7 +437,7 @@ class BatchSender:
         packed = await asyncio.to_thread(lambda: pack(bytes(batch.builder.build()), refused_size))
         if packed is None:
             queue.batches.popleft()
-            self._on_too_large(queue.target, batch.entries[0], refused_size, error)
+            self._on_too_large(queue.topic, batch.entries[0], refused_size, error)
         else:
             batch.builder = packed
         self._schedule_or_release(queue)
@@ -479,7 +479,7 @@ class BatchSender:
 
     def _handle_failure(self, queue: SendQueue, error: BrokerError) -> None:
         """Handle a batch that could not be sent, or has no definite response."""
-        self._on_stale(queue.target)
+        self._on_stale(queue.topic)
         # Retry unless the error is a refusal. A plain `BrokerError` is not known to be permanent.
         if error.transient or (isinstance(error, BrokerError) and type(error) is BrokerError):
             self._back_off(queue, error)
@@ -492,9 +492,9 @@ class BatchSender:
         """Try again after a delay, which doubles up to one second."""
         queue.last_error = error
         queue.backoff = min(queue.backoff * 2 or 0.05, 1.0)
-        if queue.partition == queue.target.sticky_partition:
-            queue.target.advance_sticky_partition()
-        self._on_stale(queue.target)
+        if queue.partition == queue.topic.sticky_partition:
+            queue.topic.advance_sticky_partition()
+        self._on_stale(queue.topic)
         retry_at = self._loop.time() + queue.backoff * random.uniform(0.5, 1.0)
         self._loop.call_at(min(retry_at, queue.batches[0].deadline), self._after_backoff, queue)
 
@@ -510,18 +510,18 @@ class BatchSender:
         now = self._loop.time()
         while queue.batches:
             batch = queue.batches[0]
-            if batch.deadline > now and not queue.target.is_deleted:
+            if batch.deadline > now and not queue.topic.is_deleted:
                 # The batch is in time. If a caller has given up and the batch was never sent, first remove that
                 # caller's records.
                 if not self.has_abandoned or batch.data is not None or self._drop_abandoned(queue, batch):
                     return queue.batches[0]
                 continue
             queue.batches.popleft()
-            if queue.target.is_deleted:
-                deleted = BrokerRefused(f"Kafka: topic {queue.target.name!r} does not exist any more")
+            if queue.topic.is_deleted:
+                deleted = BrokerRefused(f"Kafka: topic {queue.topic.name!r} does not exist any more")
                 self._drop(queue, batch, Unroutable, deleted)
             else:
-                timeout = self._nodes.timeout_error(f"publishing to {queue.target.name}-{queue.partition}")
+                timeout = self._nodes.timeout_error(f"publishing to {queue.topic.name}-{queue.partition}")
                 self._drop(queue, batch, Unavailable, queue.last_error or timeout)
         self._release(queue)
         return None

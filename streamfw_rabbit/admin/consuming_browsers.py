@@ -187,6 +187,6 @@ class ProbingBrowser(ConsumingBrowser):
 
     async def requeue_remaining(self) -> None:
         """Leave the messages of a classic queue to the end of the channel, which is much faster than a nack. Such a
-        queue returns each message to its position."""
+        queue returns each message to its place."""
         if not self._is_classic:
             await super().requeue_remaining()

@@ -234,7 +234,7 @@ class FrameParser:
         library_frames: list[bytes] = []
         while end - offset >= FRAME_OVERHEAD:
             frame_type, channel, size = _unpack_frame_header(data, offset)
-            frame_end = offset + 7 + size  # position of 0xCE
+            frame_end = offset + 7 + size  # index of 0xCE
             if frame_end >= end or data[frame_end] != 0xCE:  # the frame is incomplete, or damaged
                 if self._check_damage(data, offset, frame_type, size):
                     return b"".join(library_frames) + data[offset:]

@@ -175,8 +175,8 @@ def visible_headers(properties: Properties) -> Headers:
     # A header that is in both places appears once, because a dead letter could not carry it twice.
     pairs += [pair for pair in _property_headers(properties) if pair[0] not in table]
     if ORDER_HEADER in table:
-        positions = _positions_by_name(table[ORDER_HEADER])
-        pairs.sort(key=lambda pair: positions.get(pair[0], len(positions)))
+        indexes = _indexes_by_name(table[ORDER_HEADER])
+        pairs.sort(key=lambda pair: indexes.get(pair[0], len(indexes)))
     # If the server has dead-lettered the message at its delivery limit, add the error headers of a dead letter.
     if "x-death" not in table:
         return Headers.of(tuple(pairs)) if pairs else NO_HEADERS
@@ -211,13 +211,13 @@ def add_expiration_header(properties: Properties, in_stream: bool = False) -> di
     return table
 
 
-def _positions_by_name(order: FieldValue) -> dict[str, int]:
-    """Return the position of each name, or nothing if the stored order is not valid."""
+def _indexes_by_name(order: FieldValue) -> dict[str, int]:
+    """Return the index of each name, or nothing if the stored order is not valid."""
     try:
         names = msgspec.json.decode(order if isinstance(order, str | bytes) else b"", type=list[str])
     except msgspec.MsgspecError:
         return {}
-    return {name: position for position, name in enumerate(names)}
+    return {name: index for index, name in enumerate(names)}
 
 
 def malformed_headers(error: ValueError) -> Headers:

@@ -53,7 +53,7 @@ _PAGES_PER_COMPACTION: Final = 200  # a writer compacts the log after so many pa
 _MAX_PAGES_PER_READ: Final = 20_000
 # Each read counts as a delivery of the pages, so the delivery limit is as high as possible.
 _QUEUE_ARGUMENTS: Final[Mapping[str, FieldValue]] = {"x-queue-type": "quorum", "x-delivery-limit": 2**31 - 1}
-# The reply codes if the lock is held: by another channel of this connection, and by another connection.
+# The reply codes if the lock is taken: by another channel of this connection, and by another connection.
 _LOCKED_CODES: Final = (403, 405)
 _PERSISTENT: Final = 2  # AMQP's delivery mode
 # The logs whose reading has made the server close the connection, as a damaged quorum queue does. They are read on a

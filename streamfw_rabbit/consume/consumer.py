@@ -169,9 +169,9 @@ class PrefetchWindow:
         if self.size > limit + limit // 2:
             return limit
         # Grow only if the workers have run out of messages, and the prefetch would at least double or reach the limit.
-        target = min(limit, self.size * _GROWTH_FACTOR, int(self._pace * self._seconds_ahead))
-        is_worth_changing = target >= 2 * self.size or target == limit
-        return max(self.size, target) if is_buffer_empty and is_worth_changing else self.size
+        wanted = min(limit, self.size * _GROWTH_FACTOR, int(self._pace * self._seconds_ahead))
+        is_worth_changing = wanted >= 2 * self.size or wanted == limit
+        return max(self.size, wanted) if is_buffer_empty and is_worth_changing else self.size
 
     def size_beside_held(self, held_count: int) -> int:
         """Return a prefetch that keeps the workers busy beside `held_count` messages that wait for a retry or

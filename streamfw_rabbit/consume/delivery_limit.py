@@ -6,7 +6,7 @@ again through the retry queues instead, and that copy starts from zero.
 
 The default limit of a new queue with retry queues is out of reach. All this is for queues with a low one.
 
-That is not possible without retry queues, or for an ordered message, which must keep its position. The source warns of
+That is not possible without retry queues, or for an ordered message, which must keep its place. The source warns of
 a high count, at most once per channel.
 """
 

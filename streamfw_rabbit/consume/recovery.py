@@ -32,7 +32,7 @@ A message that cannot start, because its delay lasts or its key waits, is delive
 
 **A low delivery limit.** Each crash brings all messages of the process nearer to a quorum queue's delivery limit.
 Without ordering, messages near that limit are published again, which resets their count. With ordering they must keep
-their position. Then they run one by one, and a killer is condemned at its first crash alone, so that it costs the
+their place. Then they run one by one, and a killer is condemned at its first crash alone, so that it costs the
 others only one return.
 """
 

@@ -184,7 +184,7 @@ class StreamReader:
         except BaseException as error:
             await channel.close()
             if isinstance(error, ChannelGone) and error.closed.code == _ACCESS_REFUSED:
-                return None  # held by another source of the same connection
+                return None  # taken by another source of the same connection
             if isinstance(error, NotFound):
                 return None  # that source has just closed, and its queue was deleted
             raise

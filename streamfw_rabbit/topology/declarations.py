@@ -582,7 +582,7 @@ async def _check_exists(declarer: Declarer, plan: TopologyPlan, server: Version)
     for binding in plan.bindings:
         await declare_exchange(declarer, binding.exchange, plan.declare, plan.where, server)
     if plan.dead_letter is not None:
-        await _require_dead_letter_target(declarer, plan.dead_letter, plan.where)
+        await _require_dead_letter_place(declarer, plan.dead_letter, plan.where)
 
 
 async def is_queue_missing(declarer: Declarer, plan: TopologyPlan) -> bool:
@@ -614,7 +614,7 @@ async def _require_exchange(declarer: Declarer, name: str, where: str) -> None:
         await channel.exchange_declare(name, passive=True)
 
 
-async def _require_dead_letter_target(declarer: Declarer, name: str, where: str) -> None:
+async def _require_dead_letter_place(declarer: Declarer, name: str, where: str) -> None:
     """Check where dead letters would go: to the exchange of their name, or else to its queue."""
     try:
         await _require_exchange(declarer, name, where)

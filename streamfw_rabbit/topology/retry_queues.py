@@ -57,9 +57,9 @@ def delay_routing_key(seconds: float) -> str:
 def matches_a_rung(key: str, seconds: float) -> bool:
     """Return whether the ladder would misroute a message that has `key` as a second routing key (``CC``).
 
-    That happens if `key` has a word ``0`` or ``1`` at the position of a digit that the rungs of this delay look at.
+    That happens if `key` has a word ``0`` or ``1`` at the index of a digit that the rungs of this delay look at.
     """
-    top = delay_routing_key(seconds).split(".").index("1")  # the position of the delay's highest digit
+    top = delay_routing_key(seconds).split(".").index("1")  # the index of the delay's highest digit
     return not {"0", "1"}.isdisjoint(key.split(".")[top:])
 
 

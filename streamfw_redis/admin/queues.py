@@ -60,7 +60,7 @@ end
 # - ``is_gone(stream, info, id)``: whether a pending entry is no longer in the stream.
 # - ``unread_count(stream, info, one)``: the entries that a group has not read, and whether that number is exact.
 # The server's ``lag`` is missing after a deletion, and can be too high after a trim has overtaken the group. So the
-# entries on both sides of the group's position are counted in turns, until one side ends. Only if both sides exceed
+# entries on both sides of the group's position are counted alternately, until one side ends. Only if both sides exceed
 # 10,000 entries, or 16 MiB have been read, the server's number is taken, provided that it agrees with that count.
 _REMAINING_LUA: Final = """
 local function info_of(stream)

@@ -322,15 +322,15 @@ class GroupRemoval:
             while page := await self._run_script(_READ_UNREAD, stream_number, last, _PAGE_SIZE, 0):
                 yield Portion([parse_entry(self._name, *entry).message_id for entry in page])
             return
-        target_id = None
+        found_id = None
         searched = 0
         async for entry_id, fields in scan_entries(self._client, self._keys[stream_number - 1], after, _MAX_SEARCHED):
             searched += 1
             if self._match(entry_id, entry_id, fields):
-                target_id = entry_id
-        while target_id is not None and await self._run_script(_READ_UNREAD, stream_number, target_id, _PAGE_SIZE, 1):
+                found_id = entry_id
+        while found_id is not None and await self._run_script(_READ_UNREAD, stream_number, found_id, _PAGE_SIZE, 1):
             pass
-        if target_id is None and searched == _MAX_SEARCHED:
+        if found_id is None and searched == _MAX_SEARCHED:
             yield Portion(note=f"Only the first {_MAX_SEARCHED:,} unread messages were searched.")
 
     async def _remove_pending(self) -> AsyncIterator[Portion]:

@@ -116,7 +116,7 @@ class PendingEntries:
         self._presence_ms = math.ceil(max(term, 3 * settings.poll) * 1000)
         self._renewals = RenewalSender(client, term)
         self.epoch = 0  # counts the calls of `join`; the server ignores a claim with an older number
-        self.claim_lock = asyncio.Lock()  # held while a claim that can take released entries is under way
+        self.claim_lock = asyncio.Lock()  # locked while a claim that can take released entries is under way
 
         # The findings of the last sweep.
         self.other_processes = 0  # processes of the group besides this one
@@ -263,10 +263,10 @@ class PendingEntries:
                 continue
             delivery_count = row.attempt - row.earlier_attempts  # Redis counts only the deliveries of this copy
             delay_ms = math.ceil(self._subscription.pump.pause_left(row) * 1000)
-            held_key = b""
+            delayed_key = b""
             if row.key is not None and self._subscription.retries_hold_key:
-                held_key = b"k" + to_bytes(row.key)  # Later entries of this key wait too. "k" tells it from an id.
-            arguments += (row.id, delivery_count, delay_ms, held_key, row.last_error)
+                delayed_key = b"k" + to_bytes(row.key)  # Later entries of this key wait too. "k" tells it from an id.
+            arguments += (row.id, delivery_count, delay_ms, delayed_key, row.last_error)
         await self.run(scripts.RENEW, "count", *arguments)
 
     # -- settling

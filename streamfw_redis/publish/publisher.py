@@ -136,28 +136,28 @@ class StreamPublisher:
     async def _publish(self, script: Script, messages: Sequence[Outgoing]) -> list[PublishError | None]:
         """Send the messages in order, in batches of limited size, and return an error or None for each."""
         results: list[PublishError | None] = [None] * len(messages)
-        batch: dict[int, _Arguments] = {}  # by the message's position; `_send` empties it
+        batch: dict[int, _Arguments] = {}  # by the message's index; `_send` empties it
         size = 0
-        for position, message in enumerate(messages):
+        for index, message in enumerate(messages):
             try:
-                batch[position] = self._script_arguments(message)
+                batch[index] = self._script_arguments(message)
                 size += len(message.body)
             except TooLarge as error:
-                results[position] = error
+                results[index] = error
             except ValueError as error:
-                results[position] = publish_error(Rejected, error, message)
-            if batch and (position == len(messages) - 1 or len(batch) == _MAX_MESSAGES or size > _MAX_BYTES):
+                results[index] = publish_error(Rejected, error, message)
+            if batch and (index == len(messages) - 1 or len(batch) == _MAX_MESSAGES or size > _MAX_BYTES):
                 try:
                     await self._send(script, batch, messages, results)
                 except BrokerClosed:
                     raise
                 except BrokerError as error:  # later ones are not sent, so that none overtakes
                     error_type = Blocked if isinstance(error, NotWriting) else Unavailable
-                    for index in (*batch, *range(position + 1, len(messages))):
+                    for failed in (*batch, *range(index + 1, len(messages))):
                         # The connection broke after this batch was sent, or the replicas have not confirmed it.
-                        is_in_doubt = isinstance(error, Cut) and index <= position
-                        results[index] = publish_error(
-                            OutcomeUnknown if is_in_doubt else error_type, error, messages[index]
+                        is_in_doubt = isinstance(error, Cut) and failed <= index
+                        results[failed] = publish_error(
+                            OutcomeUnknown if is_in_doubt else error_type, error, messages[failed]
                         )
                     break
                 size = 0

@@ -63,7 +63,7 @@ def kinds(answers: Sequence[PublishError | None]) -> list[type[PublishError] | N
 
 
 def queues(it: Desk, topic: str) -> list[SendQueue]:
-    return it.publisher._targets[topic].queues
+    return it.publisher._known_topics[topic].queues
 
 
 @pytest.fixture
@@ -682,7 +682,7 @@ class Chaos:
         if self._chance.random() < 0.5:
             sender.start_next_epoch()
         else:
-            routes = list(self._it.publisher._targets.values())
+            routes = list(self._it.publisher._known_topics.values())
             self._chance.choice(self._chance.choice(routes).queues).sequence += self._chance.randrange(1, 9)
 
     async def end(self) -> None:
@@ -895,9 +895,9 @@ async def test_one_answer_that_a_topic_is_gone_is_not_believed(
     monkeypatch.setattr(publish, "_NEW_TOPIC_SECONDS", 0.0)
     async with desk(kafka.url) as it:
         assert await it.publish(topic, b"1") == ()
-        it.publisher._update_target(topic, None)
+        it.publisher._update_topic(topic, None)
         assert await it.publish(topic, b"2") == ()
-        await eventually(lambda: it.publisher._targets[topic].missing_since is None)
+        await eventually(lambda: it.publisher._known_topics[topic].missing_since is None)
 
 
 async def test_a_topic_that_is_found_again_loses_nothing_as_a_duplicate(
@@ -909,8 +909,8 @@ async def test_a_topic_that_is_found_again_loses_nothing_as_a_duplicate(
     async with desk(kafka.url) as it:
         for number in range(5):
             assert await it.publish(topic, b"%d" % number, key="k") == ()
-        it.publisher._update_target(topic, None)
-        assert topic not in it.publisher._targets
+        it.publisher._update_topic(topic, None)
+        assert topic not in it.publisher._known_topics
         for number in range(5, 10):
             assert await it.publish(topic, b"%d" % number, key="k") == ()
     assert bodies(await read(kafka, topic)) == [b"%d" % number for number in range(10)]
@@ -919,15 +919,15 @@ async def test_a_topic_that_is_found_again_loses_nothing_as_a_duplicate(
 async def test_a_partition_that_took_nothing_for_a_while_gets_records_again(kafka: Kafka, topic: str) -> None:
     async with desk(kafka.url) as it:
         assert await it.publish(topic, b"1") == ()
-        target = it.publisher._targets[topic]
+        known = it.publisher._known_topics[topic]
         assert it.publisher._sender is not None
-        for queue in target.queues[1:]:
+        for queue in known.queues[1:]:
             queue.backoff, queue.is_active = 1.0, True  # as after a batch that expired
             it.publisher._sender._active_queues[queue] = None
             assert it.publisher._sender._first_live_batch(queue) is None
         for number in range(50):
             assert await it.publish(topic, b"%d" % number) == ()
-    assert {record.partition for record in await read(kafka, topic)} == set(range(len(target.queues)))
+    assert {record.partition for record in await read(kafka, topic)} == set(range(len(known.queues)))
 
 
 async def test_a_batch_whose_time_is_over_leaves_the_others_of_its_request_alone(
@@ -983,7 +983,7 @@ async def test_a_cancelled_publish_leaves_nothing_behind(kafka: Kafka, it: Desk,
 async def test_closing_lets_go_out_what_was_published(kafka: Kafka, topic: str) -> None:
     async with desk(kafka.url, linger=0.1) as it:
         tasks = [asyncio.create_task(it.publish(topic, b"%d" % n, key="k")) for n in range(10)]
-        await eventually(lambda: topic in it.publisher._targets)
+        await eventually(lambda: topic in it.publisher._known_topics)
         await it.publisher.close(asyncio.get_running_loop().time() + 5)
         assert set(await asyncio.gather(*tasks)) == {()}
         for _ in range(2):
