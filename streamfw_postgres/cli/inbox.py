@@ -40,17 +40,17 @@ def inbox(
     json: AsJson = False,
 ) -> None:
     """Show how many handled message ids the inbox has for each subscriber. It removes old ones by itself."""
-    target = _broker_of_inbox(broker, app)
+    database = _broker_of_inbox(broker, app)
     if prune is not None:
         removed = POSTGRES.on(
-            target, lambda connection: connection.mark_store.prune_inbox(timedelta(days=prune).total_seconds())
+            database, lambda connection: connection.mark_store.prune_inbox(timedelta(days=prune).total_seconds())
         )
         if json:
             say_json({"removed": removed})
         else:
             say(f"Message ids removed: {number(removed)}.")
         return
-    statuses = POSTGRES.on(target, lambda connection: connection.mark_store.inbox())
+    statuses = POSTGRES.on(database, lambda connection: connection.mark_store.inbox())
     if not needs_table(statuses, json, "The inbox is empty."):  # it prints the JSON, or the text for no rows
         return
     output = table(

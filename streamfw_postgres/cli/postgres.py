@@ -68,15 +68,15 @@ def migrate(
 ) -> None:
     """Update the database schema. Services may keep running, and several processes may do this at the same time."""
     places = POSTGRES.places(broker, app)
-    for target, place in places:
+    for database, place in places:
         if len(places) > 1:
-            print(one_line(f"-- broker {place.broker_name}: {target.describe()}"))
-        steps = asyncio.run(migrate_schema(target, plan=plan))
+            print(one_line(f"-- broker {place.broker_name}: {database.describe()}"))
+        steps = asyncio.run(migrate_schema(database, plan=plan))
         if steps and steps[0].startswith(f"{QUEUES.name} 1: "):  # the first migration: a new database
-            say(f"created the tables in schema {target.schema!r}")
+            say(f"created the tables in schema {database.schema!r}")
         else:
             show_steps(steps, plan, "applied", "\n\n")
-        asyncio.run(_warn_of_sequences(target))
+        asyncio.run(_warn_of_sequences(database))
 
 
 async def _warn_of_sequences(broker: PostgresBroker) -> None:
@@ -93,8 +93,8 @@ async def _warn_of_sequences(broker: PostgresBroker) -> None:
 @reporting
 def status(broker: BrokerUrl = None, app: AppOption = None, json: AsJson = False) -> None:
     """Show the waiting messages and age of every queue, and the state of the table."""
-    target = POSTGRES.broker(broker, app)
-    report = POSTGRES.on(target, lambda connection: connection.standard_table.status())
+    database = POSTGRES.broker(broker, app)
+    report = POSTGRES.on(database, lambda connection: connection.standard_table.status())
     if json:
         say_json(report)
         return
@@ -114,9 +114,10 @@ def history(
     json: AsJson = False,
 ) -> None:
     """Show the finished messages of a queue with a history: Queue(.., history=timedelta(days=7))."""
-    target = POSTGRES.broker(broker, app, name)
+    database = POSTGRES.broker(broker, app, name)
     messages = POSTGRES.on(
-        target, lambda connection: connection.standard_table.history(name, message_id=message_id, key=key, limit=limit)
+        database,
+        lambda connection: connection.standard_table.history(name, message_id=message_id, key=key, limit=limit),
     )
     if not needs_table(messages, json, "No finished message is remembered."):
         return
@@ -167,11 +168,11 @@ def _pause_or_resume(name: str, url: str | None, app: str | None, group: str | N
     if app is not None and _needs_stored_pause(name, url, app):
         set_paused(name, url, app, group, paused=paused)
         return
-    target = POSTGRES.broker(url, app, name)
+    database = POSTGRES.broker(url, app, name)
 
     async def apply(connection: PostgresConnection) -> Sequence[str]:
-        if group is not None and target.routes.reader_of(name) is None:
-            await resolve_subscription(connection, Place(target), name, group)  # raises for an unknown group
+        if group is not None and database.routes.reader_of(name) is None:
+            await resolve_subscription(connection, Place(database), name, group)  # raises for an unknown group
         groups = await (connection.pause if paused else connection.resume)(name, group)
         if not paused:
             groups = sorted({*groups, *await _remove_stored_pauses(connection, name, group)})
@@ -182,7 +183,7 @@ def _pause_or_resume(name: str, url: str | None, app: str | None, group: str | N
             raise CommandError(f"no group reads {name!r} yet")
         return groups
 
-    groups = ", ".join(map(one_line, POSTGRES.on(target, apply)))
+    groups = ", ".join(map(one_line, POSTGRES.on(database, apply)))
     say(f"{'Paused' if paused else 'Resumed'}: {one_line(name)} for {groups}.")
 
 
@@ -233,15 +234,15 @@ def explain(
 
     The statements are executed and undone. --json has their plans.
     """
-    target = POSTGRES.broker(broker, app, name)
+    database = POSTGRES.broker(broker, app, name)
 
     async def run_explain(connection: PostgresConnection) -> Sequence[Explained]:
         connection.standard_table.refuse_own_table(name, "explain its statements", "use auto_explain")
         return await connection.standard_table.explain(
-            name, (await resolve_subscription(connection, Place(target), name, group)).group
+            name, (await resolve_subscription(connection, Place(database), name, group)).group
         )
 
-    results = POSTGRES.on(target, run_explain)
+    results = POSTGRES.on(database, run_explain)
     if json:
         say_json(results)
         return
@@ -255,7 +256,7 @@ def explain(
             *map(cell, (result.statement, time, number(result.rows), number(result.pages), ", ".join(result.indexes)))
         )
     console().print(output)
-    advice = f"see `{suggest_command(target, 'postgres', 'status')}`."
+    advice = f"see `{suggest_command(database, 'postgres', 'status')}`."
     if any("message" in result.scanned for result in results):
         say(f"The whole table of messages was read: analyze it, and {advice}", "yellow")
     elif max(result.pages for result in results) > _MANY_PAGES:

@@ -115,24 +115,24 @@ def slots(
     ] = None,
 ) -> None:
     """Show the replication slots of the server, how much of the log each one holds back, and their gaps."""
-    target = POSTGRES.broker(broker, app)
+    database = POSTGRES.broker(broker, app)
     if on_primary and drop is None:
         raise CommandError("--on-primary needs --drop NAME")
     if accept is not None:
         if drop is not None:
             raise CommandError("--accept and --drop are two steps: run one after the other")
-        _accept_gaps(target, accept, yes, json)
+        _accept_gaps(database, accept, yes, json)
         return
     if drop is not None:
         if not yes:
-            confirm_on(target, f"Drop {drop}? Its reader misses all changes until it has a new slot")
-        POSTGRES.on(target, lambda connection: connection.slot_commands.drop_slot(drop, on_primary=on_primary))
+            confirm_on(database, f"Drop {drop}? Its reader misses all changes until it has a new slot")
+        POSTGRES.on(database, lambda connection: connection.slot_commands.drop_slot(drop, on_primary=on_primary))
         if json:
             say_json({"dropped": drop})
         else:
             say(f"Dropped {drop}.")
         return
-    listing = POSTGRES.on(target, lambda connection: connection.slot_commands.slot_listing())
+    listing = POSTGRES.on(database, lambda connection: connection.slot_commands.slot_listing())
     where = " on the primary" if listing.standby.error else ""
     # It prints the JSON, or the text for no rows.
     if needs_table(listing.slots, json, f"There are no replication slots{where}."):
@@ -142,23 +142,23 @@ def slots(
             output.add_row(*(cell(str(value)) for value in row))
         console().print(output)
     if not json:
-        _print_problems(listing, target)
+        _print_problems(listing, database)
     if listing.standby.error is not None:
         raise CommandError(listing.standby.problem)
 
 
-def _print_problems(listing: SlotListing, target: PostgresBroker) -> None:
+def _print_problems(listing: SlotListing, database: PostgresBroker) -> None:
     listed = listing.slots
     if listing.standby.problem and listing.standby.error is None:
         say(as_sentence(listing.standby.problem), "yellow")
     for _, reason in slot_problems((), listing.gaps):  # also of slots that are gone
-        say(complete_commands(with_broker(reason, target)), "yellow")
+        say(complete_commands(with_broker(reason, database)), "yellow")
     for title, reason in slot_problems(listed, ()):
-        say(complete_commands(with_broker(f"{title}. {reason}", target)), "yellow")
+        say(complete_commands(with_broker(f"{title}. {reason}", database)), "yellow")
     for slot in listed:
         if is_abandoned(slot) and not slot.left:
             flags = ["--on-primary"] if slot.server == "primary" else []
-            drop_command = suggest_command(target, "postgres", "slots", "--drop", slot.name, *flags)
+            drop_command = suggest_command(database, "postgres", "slots", "--drop", slot.name, *flags)
             say(
                 f"Nobody reads {slot.name}, and the server keeps {format_mebibytes(slot.retained)} of its log for it. "
                 f"If it is no longer used: `{drop_command}`.",
@@ -166,10 +166,10 @@ def _print_problems(listing: SlotListing, target: PostgresBroker) -> None:
             )
 
 
-def _accept_gaps(target: PostgresBroker, slot: str, yes: bool, json: bool) -> None:
+def _accept_gaps(database: PostgresBroker, slot: str, yes: bool, json: bool) -> None:
     """Show the gaps of a slot and its shards, ask for a confirmation unless `yes` is set, and accept them."""
-    gaps = POSTGRES.on(target, lambda connection: connection.slot_commands.gaps(slot))
-    all_gaps = POSTGRES.on(target, lambda connection: connection.slot_commands.gaps())
+    gaps = POSTGRES.on(database, lambda connection: connection.slot_commands.gaps(slot))
+    all_gaps = POSTGRES.on(database, lambda connection: connection.slot_commands.gaps())
     other_slots = ", ".join(sorted({gap.slot for gap in all_gaps} - {gap.slot for gap in gaps}))
     if not gaps:
         raise CommandError(f"slot {slot!r} has no gap in this database; slots with a gap: {other_slots or 'none'}")
@@ -179,8 +179,8 @@ def _accept_gaps(target: PostgresBroker, slot: str, yes: bool, json: bool) -> No
         for gap in gaps:
             say(f"{gap.slot}: {gap.reason}.")
     if not yes:
-        confirm_on(target, "Accept that these changes may be missed? This delivers nothing again")
-    POSTGRES.on(target, lambda connection: connection.slot_commands.accept_gaps(gaps))
+        confirm_on(database, "Accept that these changes may be missed? This delivers nothing again")
+    POSTGRES.on(database, lambda connection: connection.slot_commands.accept_gaps(gaps))
     if json:
         say_json({"accepted": gaps})
     else:

@@ -19,7 +19,7 @@ from streamfw_postgres.schema.receivers import receivers_sql
 
 RELAYS: Final = MigrationSeries.read("relays")
 
-# $1 queue, $2 app, $3 target, $4 group, $5 aliases. Adds the relay's row before its group is registered. So if the
+# $1 queue, $2 app, $3 address, $4 group, $5 aliases. Adds the relay's row before its group is registered. So if the
 # group already exists and has no relay, it is older than this table. Then `since` is the group's creation time.
 REGISTER_RELAY_SQL: Final = """
 insert into {schema}.relay (queue, app, target, grp, aliases, consumer, since, alive_until)
@@ -28,7 +28,7 @@ from (select) x left join {schema}.consumer c on c.queue = $1::text and c.grp = 
   and not exists (select from {schema}.relay r where r.queue = $1 and r.grp = $4)
 on conflict do nothing"""
 
-# $1 queue, $2 app, $3 target, $4 group, $5 aliases, $6 consumer, $7 seconds for which the relay counts as alive. This
+# $1 queue, $2 app, $3 address, $4 group, $5 aliases, $6 consumer, $7 seconds for which the relay counts as alive. This
 # is the relay's heartbeat. `since` starts again if the group has a new id.
 ANNOUNCE_SQL: Final = """
 insert into {schema}.relay as r (queue, app, target, grp, aliases, consumer, alive_until)
@@ -77,34 +77,34 @@ gone as (
 {insert_sql("g", consumer="d.id", created_at="g.created_at")}
 from gone g, destination d order by g.id"""
 
-# Held rows must be found by their key. The only index by key is `message_turn`, a partial index of the rows with a
-# priority from `FIRST_TURN` on, so ordinary messages do not pay for it. A held row is stored with the priority 0, and
-# `HELD_KEYS_SQL` later gives it this priority, which puts it into that index.
+# Set-aside rows must be found by their key. The only index by key is `message_turn`, a partial index of the rows with a
+# priority from `FIRST_TURN` on, so ordinary messages do not pay for it. Such a row is stored with the priority 0, and
+# `SET_ASIDE_KEYS_SQL` later gives it this priority, which puts it into that index.
 _INDEXED: Final = FIRST_TURN + 1
-# A fragment of a `from` clause: the held rows m of each queue c, once for each of their two priorities p. The subquery
-# is left open. Each statement adds its own conditions and the closing parenthesis.
-_HELD_ROWS: Final = f"""{{schema}}.consumer c cross join (values (0), ({_INDEXED})) p (priority) cross join lateral (
+# A fragment of a `from` clause: the set-aside rows m of each queue c, once for each of their two priorities p. The
+# subquery is left open. Each statement adds its own conditions and the closing parenthesis.
+_SET_ASIDE: Final = f"""{{schema}}.consumer c cross join (values (0), ({_INDEXED})) p (priority) cross join lateral (
   select m.id, m.key from {{schema}}.message m where m.consumer = c.id and m.run_at is null"""
 
-# $1 the queues of targets, $2 limit, $3 queues to leave out. Returns id, queue and key of the oldest $2 held rows of
-# each queue and priority. The priority is compared as a range, because that keeps the planner from reading in the order
-# of the primary key.
-LIST_HELD_SQL: Final = f"""
-select m.id, c.queue, m.key from {_HELD_ROWS}
+# $1 the queues of addresses, $2 limit, $3 queues to leave out. Returns id, queue and key of the oldest $2 set-aside
+# rows of each queue and priority. The priority is compared as a range, because that keeps the planner from reading in
+# the order of the primary key.
+LIST_SET_ASIDE_SQL: Final = f"""
+select m.id, c.queue, m.key from {_SET_ASIDE}
     and m.priority between p.priority and p.priority order by m.priority, m.id limit $2) m
 where exists (select from unnest($1::text[]) t where starts_with(c.queue, t || '.')) and c.queue <> all($3::text[])
 order by m.id"""
 
 # $1 queues, $2 an id. Returns for each queue the number of rows after that id, and the highest id.
-COUNT_HELD_SQL: Final = f"""
-select c.queue, count(*), max(m.id) from {_HELD_ROWS}
+COUNT_SET_ASIDE_SQL: Final = f"""
+select c.queue, count(*), max(m.id) from {_SET_ASIDE}
     and (m.priority, m.id) > (p.priority, $2::bigint) and m.priority <= p.priority order by m.priority, m.id) m
 where c.queue = any($1::text[]) group by c.queue"""
 
-# $1 queues, $2 keys. Returns the keys that have held rows. `new` has the rows that still have the priority 0, and
+# $1 queues, $2 keys. Returns the keys that have set-aside rows. `new` has the rows that still have the priority 0, and
 # `indexed` gives them the priority `_INDEXED`. The result joins the keys among these new rows with the keys that the
 # index already has.
-HELD_KEYS_SQL: Final = f"""
+SET_ASIDE_KEYS_SQL: Final = f"""
 with held as materialized (select id from {{schema}}.consumer where queue = any($1::text[])),
 new as materialized (
   select m.id, m.key from held c cross join lateral (
@@ -119,7 +119,7 @@ select k.key from unnest($2::text[]) k (key) cross join held c cross join latera
     and m.priority >= {FIRST_TURN} order by m.priority limit 1) m"""
 
 # $1 ids. It checks the queue, because after a failover an id may belong to a row of any other queue.
-READ_HELD_SQL: Final = """
+READ_SET_ASIDE_SQL: Final = """
 select id, date_part('epoch', created_at), message_id, key, headers, body from {schema}.message m
 where id = any($1::bigint[])
   and (select c.queue like 'outbox.%.to-%.%' from {schema}.consumer c where c.id = m.consumer)"""
@@ -133,7 +133,7 @@ REMOVE_SQL: Final = "delete from {schema}.message where id = any($1::bigint[])"
 # $1 name, $2 token, $3 seconds. Takes or renews a named lock with an expiry, which only one token has at a time. It is
 # stored as a row of `relay`, with its name as `queue` and its token as `consumer`. No row is changed if another token
 # has the lock.
-TAKE_TURN_SQL: Final = """
+TAKE_LOCK_SQL: Final = """
 insert into {schema}.relay as r (queue, app, target, grp, aliases, consumer, alive_until)
 values ($1, '', '', '', array[]::text[], $2, now() + $3::float8 * interval '1 s')
 on conflict (queue, app, target, grp) do update set consumer = excluded.consumer, alive_until = excluded.alive_until

@@ -19,23 +19,23 @@ from streamfw_postgres.schema.identifiers import with_schema
 from .addresses import PostgresAddresses
 from .relay_tables import (
     ANNOUNCE_SQL,
-    COUNT_HELD_SQL,
+    COUNT_SET_ASIDE_SQL,
     FIND_KEYS_SQL,
-    HELD_KEYS_SQL,
-    LIST_HELD_SQL,
+    LIST_SET_ASIDE_SQL,
     MOVE_QUEUE_SQL,
-    READ_HELD_SQL,
+    READ_SET_ASIDE_SQL,
     REGISTER_RELAY_SQL,
     RELAYS,
     RELAYS_AND_QUEUES_SQL,
     REMOVE_READ_SQL,
     REMOVE_SQL,
-    TAKE_TURN_SQL,
+    SET_ASIDE_KEYS_SQL,
+    TAKE_LOCK_SQL,
 )
 
 
 class PostgresRelayRegistry(RelayRegistry, HeldRows):
-    """One relay's access to the table of relays and to held rows. See `RelayRegistry` and `HeldRows`."""
+    """One relay's access to the table of relays and to set-aside rows. See `RelayRegistry` and `HeldRows`."""
 
     def __init__(self, access: DatabaseAccess, wake_subscribers: Callable[[str], None]) -> None:
         self._access = access
@@ -61,7 +61,7 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
         await self._connection.fetch(with_schema(ANNOUNCE_SQL, self._schema), *values)
 
     async def look(self, queue: str) -> tuple[Sequence[KnownRelay], Sequence[str]]:
-        """Return the relays of the common queue, and the names of its targets' queues that have due messages."""
+        """Return the relays of the common queue, and the names of its addresses' queues that have due messages."""
         sql = with_schema(RELAYS_AND_QUEUES_SQL, self._schema)
         relays, filled_queues = await self._connection.row(sql, queue)
         return [KnownRelay(*fields) for fields in relays], filled_queues
@@ -90,30 +90,31 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
         return self
 
     async def listed(self, targets: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
-        """Return id, queue and key of all held rows of these targets, the oldest first."""
+        """Return id, queue and key of all set-aside rows below these queues, the oldest first."""
         return await self.oldest(targets, ALL_ROWS, ())
 
     async def oldest(
         self, targets: Sequence[str], limit: int, without: Sequence[str]
     ) -> Sequence[tuple[int, str, str | None]]:
         """Like `listed`, with at least the oldest `limit` rows of each queue that is not in `without`."""
-        rows = await self._slow_connection.fetch(with_schema(LIST_HELD_SQL, self._schema), targets, limit, without)
+        rows = await self._slow_connection.fetch(with_schema(LIST_SET_ASIDE_SQL, self._schema), targets, limit, without)
         return [(row[0], row[1], row[2]) for row in rows]
 
     async def counted(self, queues: Sequence[str], after: int) -> Sequence[tuple[str, int, int]]:
-        """Return each queue that has held rows with ids above `after`, with their number and the highest id."""
-        rows = await self._slow_connection.fetch(with_schema(COUNT_HELD_SQL, self._schema), queues, after)
+        """Return each queue that has set-aside rows with ids above `after`, with their number and the highest id."""
+        rows = await self._slow_connection.fetch(with_schema(COUNT_SET_ASIDE_SQL, self._schema), queues, after)
         return [(row[0], row[1], row[2]) for row in rows]
 
     async def held_keys(self, queues: Sequence[str], keys: Sequence[str]) -> Sequence[str]:
-        """Return the keys among `keys` that have held rows in these queues."""
+        """Return the keys among `keys` that have set-aside rows in these queues."""
         return [
-            row[0] for row in await self._slow_connection.fetch(with_schema(HELD_KEYS_SQL, self._schema), queues, keys)
+            row[0]
+            for row in await self._slow_connection.fetch(with_schema(SET_ASIDE_KEYS_SQL, self._schema), queues, keys)
         ]
 
     async def read(self, ids: Sequence[int]) -> Mapping[int, Message]:
         """See `HeldRows.read`."""
-        rows = await self._slow_connection.fetch(with_schema(READ_HELD_SQL, self._schema), ids)
+        rows = await self._slow_connection.fetch(with_schema(READ_SET_ASIDE_SQL, self._schema), ids)
         return {
             row_id: Message(
                 name="", body=body, message_id=message_id, key=key, timestamp=created,
@@ -133,7 +134,7 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
 
     async def take_turn(self, name: str, token: int, seconds: float) -> bool:
         """Take or extend the lock `name`, or release it with 0 seconds. Return False if another token has it."""
-        return bool(await self._connection.count(with_schema(TAKE_TURN_SQL, self._schema), name, token, seconds))
+        return bool(await self._connection.count(with_schema(TAKE_LOCK_SQL, self._schema), name, token, seconds))
 
 
 class PostgresRelayStore(RelayStore):
