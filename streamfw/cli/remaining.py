@@ -28,7 +28,7 @@ from streamfw.contracts.administration import Administration, QueueStatus
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.errors import CommandError, Unsupported
 from streamfw.outbox.outbox import queue_of
-from streamfw.outbox.routing import queue_of_target
+from streamfw.outbox.routing import queue_of_address
 from streamfw.util.addresses import same_broker
 from streamfw.util.quantities import counted
 
@@ -240,7 +240,7 @@ async def _remaining_in_outbox(built: Built, store: Connection) -> list[Remainin
     # Rows for the default broker are in a queue that all apps of this store share, or in queues for its own address.
     common_queue = queue_of("default")
     origin = built.publish_paths["default"].origin
-    own_queue_prefix = common_queue if origin is None else queue_of_target(common_queue, origin)
+    own_queue_prefix = common_queue if origin is None else queue_of_address(common_queue, origin)
     queues: Sequence[QueueStatus] = await Administration.of(store).queues()
     due = [
         msgspec.structs.replace(queue, delayed=0)

@@ -38,7 +38,7 @@ from streamfw.message import Outgoing
 from .routing import RowRouter
 
 logger = logging.getLogger("streamfw")
-_HEARTBEAT_TOKEN: Final = 2  # even, because the random tokens of `held_queues` are odd
+_HEARTBEAT_TOKEN: Final = 2  # even, because the random tokens of `set_aside_queues` are odd
 _PROBE_TOKEN: Final = 4  # a token that no relay renews, used to test for a heartbeat
 _VALID_FOR_POLLS: Final = 3  # for how many polls a heartbeat or a failed call counts
 _MAX_COOLDOWN_DOUBLINGS: Final = 5
@@ -115,18 +115,18 @@ class RelayFailover:
             self._standby_count = 0
         return errors
 
-    async def poll(self, router: RowRouter, turns: HeldRows, is_paused: bool) -> None:
+    async def poll(self, router: RowRouter, locks: HeldRows, is_paused: bool) -> None:
         """Renew or end the heartbeat, and set `standby_reason`. Raises `BrokerError` if the store fails."""
         if self.standby_reason is not None:
-            await self._leave_standby_if_due(router, turns)
+            await self._leave_standby_if_due(router, locks)
         elif not is_paused and not await self._is_cut_off():
             self._has_heartbeat = True  # healthy: renew the heartbeat
-            await turns.take_turn(_heartbeat_name(router.queue), _HEARTBEAT_TOKEN, _VALID_FOR_POLLS * self._interval)
+            await locks.take_turn(_heartbeat_name(router.queue), _HEARTBEAT_TOKEN, _VALID_FOR_POLLS * self._interval)
         elif self._has_heartbeat:  # cut off or paused: end the heartbeat, with a lease of 0 s
-            await turns.take_turn(_heartbeat_name(router.queue), _HEARTBEAT_TOKEN, 0.0)
+            await locks.take_turn(_heartbeat_name(router.queue), _HEARTBEAT_TOKEN, 0.0)
             self._has_heartbeat = False
         # Still cut off, and another relay has a heartbeat.
-        elif not is_paused and (reachable_queues := await _queues_with_heartbeat(router, turns)):
+        elif not is_paused and (reachable_queues := await _queues_with_heartbeat(router, locks)):
             await router.use_substitute(reachable_queues[0])
             self._enter_standby()
 
@@ -170,7 +170,7 @@ class RelayFailover:
             with suppress(RuntimeError):  # it is ending already
                 timeout.reschedule(0)  # a deadline in the past ends the call now
 
-    async def _leave_standby_if_due(self, router: RowRouter, turns: HeldRows) -> None:
+    async def _leave_standby_if_due(self, router: RowRouter, locks: HeldRows) -> None:
         """Leave standby if the broker is back and the cooldown is over, or if no other relay reaches the broker."""
         if not (is_reachable := await self._passes_check()):
             self._cooldown_until = 0.0  # no cooldown is needed, because the check sees this fault
@@ -179,7 +179,7 @@ class RelayFailover:
             self.standby_reason = None
             router.substitute_queue = None
             logger.info("%s: the broker answers, so this process takes part again", self._activity)
-        elif reachable_queues := await _queues_with_heartbeat(router, turns):
+        elif reachable_queues := await _queues_with_heartbeat(router, locks):
             await router.use_substitute(reachable_queues[0])
         else:
             self._failed_at = time.monotonic()  # still counts as cut off
@@ -197,7 +197,7 @@ def _heartbeat_name(queue: str) -> str:
     return f"{queue} beat"
 
 
-async def _queues_with_heartbeat(router: RowRouter, turns: HeldRows) -> list[str]:
+async def _queues_with_heartbeat(router: RowRouter, locks: HeldRows) -> list[str]:
     """Return the queues of the relays that have a heartbeat and may send this relay's messages.
 
     The probe asks for the lease for 0 s with another token. That fails exactly if a heartbeat holds it.
@@ -205,5 +205,5 @@ async def _queues_with_heartbeat(router: RowRouter, turns: HeldRows) -> list[str
     return [
         queue
         for queue in router.possible_substitutes()
-        if not await turns.take_turn(_heartbeat_name(queue), _PROBE_TOKEN, 0.0)
+        if not await locks.take_turn(_heartbeat_name(queue), _PROBE_TOKEN, 0.0)
     ]

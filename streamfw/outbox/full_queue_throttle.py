@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from streamfw.errors import PublishError
 from streamfw.message import Message, Outgoing
 
-from .held_names import is_queue_full
+from .refused_names import is_queue_full
 
 _Rows = Sequence[Message | Outgoing]
 _Errors = Sequence[PublishError | None]

@@ -3,7 +3,7 @@
 Two apps may both call their broker ``default``, but mean different servers. So each row records its `Origin`, and the
 table ``relay`` lists the known relays. A message at the wrong broker cannot be taken back, so in doubt it waits.
 
-- `owners_of` returns a row's *owners*: the relays whose target, or one of whose *aliases*, matches the origin.
+- `owners_of` returns a row's *owners*: the relays whose address, or one of whose *aliases*, matches the origin.
 - If relays subscribe in several groups, each group gets a copy of every row. `skip_from_time` decides which copy is
   sent.
 
@@ -62,7 +62,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
-def target_of(broker: Broker, app: str) -> str:
+def address_of(broker: Broker, app: str) -> str:
     """Return the address of an app's broker. A memory broker without a name belongs to its app."""
     return f"memory:///{quote(app)}" if broker.url == "memory://" else broker.address()
 
@@ -107,7 +107,7 @@ def _guess_owners(origin: Origin, relays: Sequence[KnownRelay]) -> list[KnownRel
     """Guess the relays for messages that no relay matches by address or alias.
 
     An app that only stores messages relies on this. It must be unambiguous, so a relay counts only if it serves the
-    targets of all candidates.
+    addresses of all candidates.
     """
     candidates = [relay for relay in relays if relay.app == origin.app]
     # The app has configured no broker. Prefer relays of the same app, and among the candidates those of its group.

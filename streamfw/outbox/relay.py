@@ -7,9 +7,9 @@ message id.
 Three complications each have a helper:
 
 - Several apps may share the outbox. The `RowRouter` decides whether this relay sends a row, or moves it to another
-  target's queue.
-- The broker may refuse a topic or queue. Such rows are set aside, so that they do not block others. The `HeldRowSender`
-  retries them.
+  address's queue.
+- The broker may refuse a topic or queue. Such rows are set aside, so that they do not block others. The
+  `SetAsideSender` retries them.
 - This process may be cut off from the broker while others are not. The `RelayFailover` then puts the relay into
   standby, in which it leaves its rows to them.
 
@@ -44,8 +44,6 @@ from streamfw.vocabulary.middleware import Next
 
 from .delays import DelayAdjuster
 from .failover import RelayFailover, SubscriberControl, is_outage
-from .held_names import concerns_only_name, may_succeed_soon
-from .held_queues import ACCEPTED, HeldRowSender, SendResult
 from .outbox import (
     KEEP_AGE_AFTER_SECONDS,
     Forward,
@@ -58,8 +56,10 @@ from .outbox import (
 )
 from .ownership import Origin, normalize_aliases
 from .refusals import RefusalTracker
+from .refused_names import concerns_only_name, may_succeed_soon
 from .relay_results import ACKNOWLEDGE, SEND_HERE, MoveStep, RelayResult, outcomes_after_failure, outcomes_after_success
-from .routing import TARGET_GROUP, OutboxSnapshot, RowRouter, is_duplicate, queue_of_target
+from .routing import ADDRESS_GROUP, OutboxSnapshot, RowRouter, is_duplicate, queue_of_address
+from .set_aside_queues import ACCEPTED, SendResult, SetAsideSender
 
 logger = logging.getLogger("streamfw")
 POLL_SECONDS = 3.0  # between two checks for rows without a relay
@@ -97,22 +97,22 @@ class Relay(Component):
         self._routing_trouble = Trouble(logger, f"sorting the messages of {self._common_queue!r}")
         self._retried_by = 0.0  # the time by which the last failed batch will have been tried again
         self._router: RowRouter | None = None  # None without `_origin`
-        self._held_sender: HeldRowSender | None = None  # None if the store has no held queues
-        self._failover: RelayFailover | None = None  # None if the store has no held queues
+        self._set_aside_sender: SetAsideSender | None = None  # None if the store has no set-aside queues
+        self._failover: RelayFailover | None = None  # None if the store has no set-aside queues
         # The handlers of the subscribers that are closed during a standby.
         self._sending_handlers: list[Callable[..., object]] = []
         self._stopped = Signal()
         self.forwarded = 0  # the messages that the broker has accepted in this run
 
     def subscribers(self) -> list[Declaration]:
-        """Return the subscriber of the common queue, and that of the target's own queue."""
+        """Return the subscriber of the common queue, and that of the address queue."""
         outbox = self._outbox
         store = outbox_sources_of(self._store)
         common_queue_source = common_source(outbox, self._store, self._broker)
         declarations = [self._declare_subscriber(common_queue_source, outbox.group, is_common=True)]
         if self._origin is not None and self._origin.target:
-            target_source = store.ordered_source(queue_of_target(self._common_queue, self._origin))
-            declarations.append(self._declare_subscriber(target_source, TARGET_GROUP, is_common=False))
+            address_source = store.ordered_source(queue_of_address(self._common_queue, self._origin))
+            declarations.append(self._declare_subscriber(address_source, ADDRESS_GROUP, is_common=False))
         return declarations
 
     def _declare_subscriber(self, source: object, group: str, is_common: bool) -> Declaration:
@@ -154,7 +154,7 @@ class Relay(Component):
         """
         router = self._router
         if router is None:  # the store cannot keep apps apart, so all rows are for this relay
-            return outcomes_after_success(await self._deliver(rows, held_queues=()))
+            return outcomes_after_success(await self._deliver(rows, set_aside_queues=()))
 
         # Each step replaces `results`, so that after a failure of the store they say what is still to be done.
         results: list[RelayResult] = [SEND_HERE] * len(rows)
@@ -171,7 +171,7 @@ class Relay(Component):
 
             # 3. Move the rows that belong in other queues, in one transaction. In the plain case there are none.
             if is_common and self._retry_blocks_others(snapshot):
-                results = _move_retries(results, router.queue)  # retry them in this target's own queue instead
+                results = _move_retries(results, router.queue)  # retry them in this relay's address queue instead
             moves = [
                 (row, result.queue) for row, result in zip(rows, results, strict=True) if isinstance(result, MoveStep)
             ]
@@ -184,8 +184,10 @@ class Relay(Component):
 
         if is_common:
             self._routing_trouble.worked()
-        if self._held_sender is not None and (held_count := sum(router.is_held(queue) for _, queue in moves)):
-            self._held_sender.record_added(held_count)
+        if self._set_aside_sender is not None and (
+            set_aside_count := sum(router.is_set_aside(queue) for _, queue in moves)
+        ):
+            self._set_aside_sender.record_added(set_aside_count)
 
         # 4. Acknowledge the published and the moved rows. Without `emit`, the store then deletes them.
         return outcomes_after_success(results)
@@ -195,23 +197,24 @@ class Relay(Component):
     ) -> list[RelayResult]:
         """Deliver the rows whose result is `SEND_HERE`, and return the results of all rows after that."""
         own_indexes = [index for index, result in enumerate(results) if result is SEND_HERE]
-        delivered = await self._deliver([rows[index] for index in own_indexes], snapshot.held_queues)
+        delivered = await self._deliver([rows[index] for index in own_indexes], snapshot.set_aside_queues)
         updated = list(results)
         for index, result in zip(own_indexes, delivered, strict=True):
             updated[index] = result
         return updated
 
-    async def _deliver(self, rows: Sequence[Message], held_queues: Sequence[str]) -> Sequence[RelayResult]:
-        """Send all rows except those that must follow a row in one of the `held_queues`. Return the result of each."""
-        behind_held: dict[int, str] = {}
-        if held_queues:
-            behind_held = await self._find_rows_behind_held(rows, held_queues)
+    async def _deliver(self, rows: Sequence[Message], set_aside_queues: Sequence[str]) -> Sequence[RelayResult]:
+        """Send all rows except those that must follow a row in one of the `set_aside_queues`. Return the result of
+        each."""
+        behind_set_aside: dict[int, str] = {}
+        if set_aside_queues:
+            behind_set_aside = await self._find_rows_behind_set_aside(rows, set_aside_queues)
 
-        sendable = [index for index in range(len(rows)) if index not in behind_held]
+        sendable = [index for index in range(len(rows)) if index not in behind_set_aside]
         send_results = await self._send([rows[index] for index in sendable])
 
-        if behind_held or any(send_results):
-            return self._handle_unaccepted(rows, dict(zip(sendable, send_results, strict=True)), behind_held)
+        if behind_set_aside or any(send_results):
+            return self._handle_unaccepted(rows, dict(zip(sendable, send_results, strict=True)), behind_set_aside)
         self._refusals.record(rows, [ACCEPTED] * len(rows), self._outbox.backoff.max)
         return [ACKNOWLEDGE] * len(rows)
 
@@ -264,21 +267,26 @@ class Relay(Component):
 
     # -- rows that the broker has not accepted
 
-    async def _find_rows_behind_held(self, rows: Sequence[Message], held_queues: Sequence[str]) -> dict[int, str]:
-        """Return, by index, the held queue for each row that must follow a held row of its key."""
-        if self._router is None or self._held_sender is None:
+    async def _find_rows_behind_set_aside(
+        self, rows: Sequence[Message], set_aside_queues: Sequence[str]
+    ) -> dict[int, str]:
+        """Return, by index, the set-aside queue for each row that must follow a set-aside row of its key."""
+        if self._router is None or self._set_aside_sender is None:
             return {}
-        return await self._router.find_rows_behind_held(rows, held_queues, self._held_sender.accepted_queues)
+        return await self._router.find_rows_behind_set_aside(
+            rows, set_aside_queues, self._set_aside_sender.accepted_queues
+        )
 
     def _handle_unaccepted(
-        self, rows: Sequence[Message], send_results: Mapping[int, SendResult], behind_held: Mapping[int, str]
+        self, rows: Sequence[Message], send_results: Mapping[int, SendResult], behind_set_aside: Mapping[int, str]
     ) -> list[RelayResult]:
         """Return the results of a batch in which some rows were not accepted, and record its refusals for health.
 
-        The index of each row is either in `send_results`, or in `behind_held` with the held queue that it must join.
+        The index of each row is either in `send_results`, or in `behind_set_aside` with the set-aside queue that it
+        must join.
 
-        A row that is refused because of its name moves to a held queue. After any other refusal, a row is retried where
-        it is. `forward` sends nothing behind a refused message of the same key, so those rows are retried too.
+        A row that is refused because of its name moves to a set-aside queue. After any other refusal, a row is retried
+        where it is. `forward` sends nothing behind a refused message of the same key, so those rows are retried too.
         """
         results: list[RelayResult] = []
         # For each key with a failed row: the retry delay of its later rows. None is the usual backoff.
@@ -286,11 +294,11 @@ class Relay(Component):
         # For each row that was tried: the error for which it is retried here, if any.
         tried: dict[int, PublishError | None] = {}
         for index, row in enumerate(rows):
-            if index in behind_held:  # never sent
+            if index in behind_set_aside:  # never sent
                 if row.key in delay_by_key:  # a move would overtake the failed row
                     results.append(Retry(delay_by_key[row.key]))
                 else:
-                    results.append(MoveStep(behind_held[index]))
+                    results.append(MoveStep(behind_set_aside[index]))
                 continue
 
             send_result = send_results[index]
@@ -303,9 +311,9 @@ class Relay(Component):
                 tried[index] = None
             elif row.key in delay_by_key:  # behind a failed row of its key
                 results.append(Retry(delay_by_key[row.key]))
-            elif self._router is not None and self._held_sender is not None and concerns_only_name(send_result):
-                results.append(MoveStep(self._router.held_queue(row, may_succeed_soon(send_result))))
-                tried[index] = None  # from now on, the `HeldRowSender` reports it
+            elif self._router is not None and self._set_aside_sender is not None and concerns_only_name(send_result):
+                results.append(MoveStep(self._router.set_aside_queue(row, may_succeed_soon(send_result))))
+                tried[index] = None  # from now on, the `SetAsideSender` reports it
             else:
                 delay = self._retry_delay(row, send_result)
                 results.append(Retry(delay))
@@ -329,7 +337,7 @@ class Relay(Component):
         """Return whether a retry in the common queue would keep the write-ahead log from advancing, or block the same
         key of another app.
         """
-        return self._outbox.emit or not snapshot.has_one_target
+        return self._outbox.emit or not snapshot.has_one_address
 
     # -- as a component
 
@@ -354,20 +362,22 @@ class Relay(Component):
             )
             router = RowRouter(app.connection(self._outbox.store), self._common_queue, own_relay)
             await router.announce()
-            held_rows = router.registry.held()
+            set_aside_rows = router.registry.held()
             self._router = router
-            if held_rows is None:
-                self._held_sender = None
+            if set_aside_rows is None:
+                self._set_aside_sender = None
                 self._failover = None
             else:
-                self._held_sender = HeldRowSender(self._outbox, router, held_rows, self._send, self._activity)
+                self._set_aside_sender = SetAsideSender(
+                    self._outbox, router, set_aside_rows, self._send, self._activity
+                )
                 self._failover = RelayFailover(self._activity, partial(app.connection, self._broker), POLL_SECONDS)
 
     async def run(self) -> None:
-        """Stay known to the other relays, check for rows without one, and send held rows."""
+        """Stay known to the other relays, check for rows without one, and send set-aside rows."""
         async with asyncio.TaskGroup() as tasks:
-            if self._held_sender is not None:
-                tasks.create_task(self._held_sender.run(POLL_SECONDS), name="streamfw sending held messages")
+            if self._set_aside_sender is not None:
+                tasks.create_task(self._set_aside_sender.run(POLL_SECONDS), name="streamfw sending held messages")
             if (router := self._router) is not None:
                 monitor = tasks.create_task(self._monitor_broker(router), name="streamfw watching a relay's broker")
                 await self._announce_and_adopt(router)
@@ -377,15 +387,15 @@ class Relay(Component):
         """Close the sending subscribers while the broker is unreachable, and reopen them afterwards; see `failover`."""
         if (
             (failover := self._failover) is None
-            or self._held_sender is None
-            or (turns := router.registry.held()) is None
+            or self._set_aside_sender is None
+            or (locks := router.registry.held()) is None
         ):
             return
         while not self.stopping:
             was_standby = failover.standby_reason is not None
             try:
-                await failover.poll(router, turns, any(map(self.running.is_paused, self._sending_handlers)))
-                self._held_sender.is_standby = failover.standby_reason is not None
+                await failover.poll(router, locks, any(map(self.running.is_paused, self._sending_handlers)))
+                self._set_aside_sender.is_standby = failover.standby_reason is not None
                 # The standby has ended because the broker answers again.
                 if was_standby and failover.standby_reason is None and not failover.has_failed:
                     self._refusals.forget()
@@ -404,8 +414,8 @@ class Relay(Component):
         while not self.stopping:
             try:
                 await router.announce()
-                if (await router.adopt()).held_queues and self._held_sender is not None:
-                    self._held_sender.wake()
+                if (await router.adopt()).set_aside_queues and self._set_aside_sender is not None:
+                    self._set_aside_sender.wake()
                 if time.monotonic() > self._retried_by:
                     self._routing_trouble.worked()  # the store is back, or another process has taken that batch
             except BrokerError as error:
@@ -419,32 +429,32 @@ class Relay(Component):
     def stop(self) -> None:
         """See `Component.stop`."""
         self._stopped.set()
-        if self._held_sender is not None:
-            self._held_sender.stop()
+        if self._set_aside_sender is not None:
+            self._set_aside_sender.stop()
 
     def health(self) -> Health:
         """Unhealthy while the store fails, the broker refuses, or rows that may be for it have no relay."""
         stranded_reason = None if self._router is None else self._router.stranded_report
-        held_reason = None if self._held_sender is None else self._held_sender.unhealthy_reason
+        set_aside_reason = None if self._set_aside_sender is None else self._set_aside_sender.unhealthy_reason
         standby_reason = None if self._failover is None else self._failover.standby_reason
         reasons = [
             standby_reason or self._refusals.unhealthy_reason(),
-            held_reason,
+            set_aside_reason,
             self._routing_trouble.text,
             stranded_reason,
         ]
         return Health(not any(reasons), "; ".join(filter(None, reasons)))
 
     def gauges(self) -> dict[str, float]:
-        """The number of targets with waiting messages and no running relay, and that of held messages."""
+        """The number of addresses with waiting messages and no running relay, and that of set-aside messages."""
         if self._router is None:
             return {}
-        held_count = 0 if self._held_sender is None else self._held_sender.count
-        return {"targets_without_relay": len(self._router.stray_origins), "held": held_count}
+        set_aside_count = 0 if self._set_aside_sender is None else self._set_aside_sender.count
+        return {"targets_without_relay": len(self._router.stray_origins), "held": set_aside_count}
 
 
 def _skip_duplicates(rows: Sequence[Message], snapshot: OutboxSnapshot) -> list[RelayResult]:
-    """Return the results for rows from the target's own queue: send each, unless another group sends its own copy."""
+    """Return the results for rows from the address queue: send each, unless another group sends its own copy."""
     return [ACKNOWLEDGE if is_duplicate(row, snapshot.relays) else SEND_HERE for row in rows]
 
 

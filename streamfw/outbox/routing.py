@@ -7,23 +7,23 @@ row records its `Origin`. The relays that may send it are its owners; see ``owne
 A row waits in one of three kinds of queues:
 
 - The common queue, ``outbox.<broker>``, in which all apps store their rows.
-- A target queue, ``outbox.<broker>.to-<digest>``. Each target has one, which only its relays read.
-- A held queue, for rows that the broker has refused. Its name begins with that of the target queue. ``held_queues.py``
-  retries these rows.
+- An address queue, ``outbox.<broker>.to-<digest>``. Each address has one, which only its relays read.
+- A set-aside queue, for rows that the broker has refused. Its name begins with that of the address queue.
+  ``set_aside_queues.py`` retries these rows.
 
 A relay that fetches a row from the common queue does one of the following:
 
-- If it is an owner, it sends the row. But while its target queue has rows, it appends the row there, so that the row
+- If it is an owner, it sends the row. But while its address queue has rows, it appends the row there, so that the row
   does not overtake them.
-- If another relay is the owner, it moves the row to that relay's target queue (`hand_over`). The row is moved before it
-  is acknowledged, and the next row of its key is routed after that, so the key keeps its order.
-- If no owner is known, it moves the row to the target queue of the address that the row names. A relay that later turns
-  out to be the owner moves those rows to its own target queue (`adopt`).
+- If another relay is the owner, it moves the row to that relay's address queue (`hand_over`). The row is moved before
+  it is acknowledged, and the next row of its key is routed after that, so the key keeps its order.
+- If no owner is known, it moves the row to the queue of the address that the row names. A relay that later turns out to
+  be the owner moves those rows to its own address queue (`adopt`).
 
 There are three special cases:
 
-- Relays that know one broker by different addresses have a target queue each. If several of those have rows, a row goes
-  to the one that has its key.
+- Relays that know one broker by different addresses have an address queue each. If several of those have rows, a row
+  goes to the one that has its key.
 - If relays read the common queue in several consumer groups, each group gets a copy of every row. The owner's group
   decides which copy is sent. If no owner is known yet, each group moves its copy and records its group name in the
   header `SORTED_HEADER`. `is_duplicate` reads that header later, to detect the extra copies.
@@ -55,9 +55,9 @@ from .outbox import SORTED_HEADER, destination_of, origin_of, with_age
 from .ownership import Origin, digest, owners_of, serves, skip_from_time
 from .relay_results import SEND_HERE, MoveStep, RelayResult
 
-TARGET_GROUP: Final = "relay"  # the group that reads the queues of targets
-# Each topic has two held queues. A row in the first blocks later rows with the same key and topic. A row in the second,
-# whose name ends in this suffix, blocks later rows with the same key in all topics.
+ADDRESS_GROUP: Final = "relay"  # the group that reads the address queues
+# Each topic has two set-aside queues. A row in the first blocks later rows with the same key and topic. A row in the
+# second, whose name ends in this suffix, blocks later rows with the same key in all topics.
 LEFT_SUFFIX: Final = ".left"
 _ANNOUNCEMENT_SECONDS: Final = 15.0  # a relay counts as running for this long after `announce`
 
@@ -67,21 +67,21 @@ class OutboxSnapshot(NamedTuple):
 
     - `relays`: all known relays, this one first.
     - `nonempty_queues`: the queues that have rows.
-    - `held_queues`: the held queues with rows that this relay may send.
+    - `set_aside_queues`: the set-aside queues with rows that this relay may send.
     """
 
     relays: Sequence[KnownRelay]
     nonempty_queues: Sequence[str]
-    held_queues: Sequence[str]
+    set_aside_queues: Sequence[str]
 
     @property
-    def has_one_target(self) -> bool:
-        """Whether all relays have one target."""
+    def has_one_address(self) -> bool:
+        """Whether all relays have one address."""
         return len({relay.target for relay in self.relays}) == 1
 
 
-def queue_of_target(common_queue: str, origin_or_relay: Origin | KnownRelay) -> str:
-    """Return the name of the queue of a target."""
+def queue_of_address(common_queue: str, origin_or_relay: Origin | KnownRelay) -> str:
+    """Return the name of the queue of an address."""
     return f"{common_queue}.to-{digest(origin_or_relay.target or origin_or_relay.app)}"
 
 
@@ -94,12 +94,12 @@ class RowRouter:
         self._common_queue = common_queue
         self._own_relay = own_relay
         self._trouble = Trouble(logging.getLogger("streamfw"), f"finding a relay for all messages of {common_queue!r}")
-        self.queue = queue_of_target(common_queue, own_relay)  # the queue of this relay's target
+        self.queue = queue_of_address(common_queue, own_relay)  # the queue of this relay's address
         self._has_adopted = False  # whether `adopt` has run
         self._relays: Sequence[KnownRelay] = [own_relay]  # as of the last snapshot
         self.stray_origins: list[Origin] = []  # the origins of rows that no running relay takes
         self.stranded_report: str | None = None  # describes such rows, if they may be meant for this relay
-        # In standby: the target queue of the relays that send this relay's rows in its place. Otherwise None.
+        # In standby: the address queue of the relays that send this relay's rows in its place. Otherwise None.
         self.substitute_queue: str | None = None
         self._announce_lock = asyncio.Lock()  # a regular announcement must not undo that of `use_substitute`
 
@@ -110,19 +110,19 @@ class RowRouter:
                 await self.registry.announce(self._common_queue, self._own_relay, seconds)
 
     def possible_substitutes(self) -> list[str]:
-        """Return this relay's target queue, followed by those of other running relays that may send its rows."""
+        """Return this relay's address queue, followed by those of other running relays that may send its rows."""
         own_origin = Origin(self._own_relay.app, self._own_relay.target)
         others = {
-            queue_of_target(self._common_queue, relay)
+            queue_of_address(self._common_queue, relay)
             for relay in self._relays
             if relay.alive and serves(relay, own_origin)
         }
         return [self.queue, *sorted(others - {self.queue})]
 
     async def use_substitute(self, queue: str) -> None:
-        """Leave this relay's rows to the relays that read the target queue `queue`, while this one is in standby.
+        """Leave this relay's rows to the relays that read the address queue `queue`, while this one is in standby.
 
-        Relays that know the broker by another address read a different target queue. They take over the rows in this
+        Relays that know the broker by another address read a different address queue. They take over the rows in this
         relay's queue (`adopt`) only if no relay of that queue counts as running. So if `queue` is not this relay's own,
         this method also announces that this relay has stopped.
         """
@@ -141,45 +141,45 @@ class RowRouter:
         others, nonempty = await self.registry.look(self._common_queue)
         relays = [self._own_relay, *others]
         self._relays = relays
-        held_queues = [queue for queue in nonempty if self.is_held(queue)]
-        if held_queues:
+        set_aside_queues = [queue for queue in nonempty if self.is_set_aside(queue)]
+        if set_aside_queues:
             served = [
                 relay
                 for relay in relays
                 if self._own_relay.target and serves(self._own_relay, Origin(relay.app, relay.target))
             ]
-            served_queues = {queue_of_target(self._common_queue, relay) for relay in served}
-            held_queues = [queue for queue in held_queues if self.target_queue(queue) in served_queues]
-        return OutboxSnapshot(relays, nonempty, held_queues)
+            served_queues = {queue_of_address(self._common_queue, relay) for relay in served}
+            set_aside_queues = [queue for queue in set_aside_queues if self.address_queue(queue) in served_queues]
+        return OutboxSnapshot(relays, nonempty, set_aside_queues)
 
-    def target_queue(self, queue: str) -> str:
-        """Return the name of the target's queue that a held queue belongs to. Any other name is returned as it is."""
-        return queue[: len(self.queue)]  # the names of all target queues have the same length
+    def address_queue(self, queue: str) -> str:
+        """Return the address queue that a set-aside queue belongs to. Any other name is returned as it is."""
+        return queue[: len(self.queue)]  # the names of all address queues have the same length
 
-    def is_held(self, queue: str) -> bool:
+    def is_set_aside(self, queue: str) -> bool:
         """Return whether a queue is for rows that the broker has refused."""
-        return queue != self.target_queue(queue)
+        return queue != self.address_queue(queue)
 
-    def held_queue(self, row: Message, is_left: bool) -> str:
-        """Return the held queue for a row that the broker has refused.
+    def set_aside_queue(self, row: Message, is_left: bool) -> str:
+        """Return the set-aside queue for a row that the broker has refused.
 
         With `is_left`, return the queue that ends in `LEFT_SUFFIX`, where the row blocks its key in all topics. The
         relay chooses it if the refusal may end soon, for example because another relay has the permission to publish.
         """
         return f"{self.queue}.{digest(destination_of(row))}{LEFT_SUFFIX if is_left else ''}"
 
-    async def find_rows_behind_held(
-        self, rows: Sequence[Message], held_queues: Sequence[str], accepted_queues: Collection[str]
+    async def find_rows_behind_set_aside(
+        self, rows: Sequence[Message], set_aside_queues: Sequence[str], accepted_queues: Collection[str]
     ) -> dict[int, str]:
-        """Return, by index, the held queue for each row that must follow a held row of its key.
+        """Return, by index, the set-aside queue for each row that must follow a set-aside row of its key.
 
-        Usually a held row blocks only the rows with the same key and topic. It blocks its key in all topics if its
+        Usually a set-aside row blocks only the rows with the same key and topic. It blocks its key in all topics if its
         queue ends in `LEFT_SUFFIX`, or is one of the `accepted_queues`, whose topics the broker accepts again.
         """
         store = self.registry.held()
         assert store is not None
-        for_all_names = [queue for queue in held_queues if queue.endswith(LEFT_SUFFIX) or queue in accepted_queues]
-        for_one_name = [queue for queue in held_queues if queue not in for_all_names]
+        for_all_names = [queue for queue in set_aside_queues if queue.endswith(LEFT_SUFFIX) or queue in accepted_queues]
+        for_one_name = [queue for queue in set_aside_queues if queue not in for_all_names]
         queue_by_index: dict[int, str] = {}
         indexes_by_name: dict[str, list[int]] = {}
         for index, row in enumerate(rows):
@@ -195,9 +195,11 @@ class RowRouter:
         for queues, indexes, is_left in searches:
             if queues and indexes:
                 keys = {key for index in indexes if (key := rows[index].key) is not None}
-                held_keys = set(await store.held_keys(queues, list(keys)))
+                set_aside_keys = set(await store.held_keys(queues, list(keys)))
                 queue_by_index |= {
-                    index: self.held_queue(rows[index], is_left) for index in indexes if rows[index].key in held_keys
+                    index: self.set_aside_queue(rows[index], is_left)
+                    for index in indexes
+                    if rows[index].key in set_aside_keys
                 }
         return queue_by_index
 
@@ -259,10 +261,10 @@ class RowRouter:
         if self._own_relay in owners and self.substitute_queue is not None:
             sender_queue = self.substitute_queue
         else:
-            sender_queue = queue_of_target(self._common_queue, owners[0] if owners else origin)
+            sender_queue = queue_of_address(self._common_queue, owners[0] if owners else origin)
         possible = {
-            queue_of_target(self._common_queue, origin),
-            *(queue_of_target(self._common_queue, owner) for owner in owners),
+            queue_of_address(self._common_queue, origin),
+            *(queue_of_address(self._common_queue, owner) for owner in owners),
         }
         return [*sorted(possible - {sender_queue}), sender_queue]
 
@@ -282,10 +284,10 @@ class RowRouter:
         )
 
     async def store_dead_letters(self, rows: Sequence[tuple[Message, DeadLetter]]) -> None:
-        """Store the dead letters of held rows. They are requeued to the queue of the target."""
+        """Store the dead letters of set-aside rows. They are requeued to the address queue."""
         dead_letters = []
         for row, outcome in rows:
-            headers = dead_letter_headers(row.headers, outcome.reason, outcome.error_type, self.queue, TARGET_GROUP, 1)
+            headers = dead_letter_headers(row.headers, outcome.reason, outcome.error_type, self.queue, ADDRESS_GROUP, 1)
             dead_letters.append(_copy_row(row, f"{self._common_queue}.dead", headers))
         await self._store_all(dead_letters)
 
@@ -308,7 +310,7 @@ class RowRouter:
         return row.headers.merged({SORTED_HEADER: msgspec.json.encode((self._own_relay.group, row.timestamp))})
 
     def is_reported_by_another(self, origin: Origin | None) -> bool:
-        """Return whether a held row belongs to another app whose relay is running, and so reports the row itself.
+        """Return whether a set-aside row belongs to another app whose relay is running, and so reports the row itself.
 
         If that app does not run, it may be this app under a former name.
         """
@@ -317,7 +319,7 @@ class RowRouter:
         return any(relay.alive and relay.app == origin.app for relay in owners_of(origin, self._relays))
 
     async def adopt(self) -> OutboxSnapshot:
-        """Move the rows of queues that no running relay reads to this relay's target queue, if it may send them.
+        """Move the rows of queues that no running relay reads to this relay's address queue, if it may send them.
 
         Report the rows that have no running owner. Return the snapshot that was read before any rows were moved.
         """
@@ -347,10 +349,14 @@ class RowRouter:
     def _unread_queues(self, snapshot: OutboxSnapshot) -> list[str]:
         """Return the queues that may have rows, and that no running relay reads."""
         running = [relay for relay in snapshot.relays if relay.alive]
-        read = {queue_of_target(self._common_queue, relay) for relay in running if relay.target}
+        read = {queue_of_address(self._common_queue, relay) for relay in running if relay.target}
         # Without any running relay, the common queue is unread too.
         queues = snapshot.nonempty_queues if running else [self._common_queue, *snapshot.nonempty_queues]
-        return [queue for queue in queues if self.target_queue(queue) not in read and queue not in snapshot.held_queues]
+        return [
+            queue
+            for queue in queues
+            if self.address_queue(queue) not in read and queue not in snapshot.set_aside_queues
+        ]
 
     def _may_be_for_this_relay(self, stray: Origin, owners: Sequence[KnownRelay]) -> bool:
         """Return whether rows that no running relay takes may be meant for this one."""
@@ -363,9 +369,9 @@ class RowRouter:
     async def _origin_of_queue(self, queue: str, relays: Sequence[KnownRelay]) -> Origin | None:
         """Return the origin of a queue's rows: that of a known relay with this queue, or else that of its first row."""
         for relay in relays:
-            if queue_of_target(self._common_queue, relay) == self.target_queue(queue):
+            if queue_of_address(self._common_queue, relay) == self.address_queue(queue):
                 return Origin(relay.app, relay.target, relay.group)
-        for group in sorted({"", TARGET_GROUP, *(relay.group for relay in relays if queue == self._common_queue)}):
+        for group in sorted({"", ADDRESS_GROUP, *(relay.group for relay in relays if queue == self._common_queue)}):
             for row in await Administration.of(self._store).peek(Subscription(queue, group), 1):
                 return origin_of(row)
         return None

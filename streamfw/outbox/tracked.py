@@ -59,10 +59,10 @@ from .acknowledger import Acknowledger, receipt_of
 from .delays import DelayAdjuster
 from .finished_publishes import FinishedPublishes
 from .full_queue_throttle import FullQueueThrottle
-from .held_names import is_queue_full
 from .outbox import restore_message, row_of
-from .ownership import UNNAMED_APP, Origin, alias_mistakes, normalize_aliases, serves, target_of
+from .ownership import UNNAMED_APP, Origin, address_of, alias_mistakes, normalize_aliases, serves
 from .refusals import RefusalTracker
+from .refused_names import is_queue_full
 
 logger = logging.getLogger("streamfw")
 _SEND_BATCH_SIZE: Final = 1000  # messages that are sent together
@@ -145,7 +145,7 @@ class Tracked(Sender):
         self._again = again
         self._in_memory = in_memory
         self._store_option = store  # as the user gave it; `use_store` resolves it into `_store`
-        self._targets: dict[str, _BrokerState] = {}  # by broker
+        self._states: dict[str, _BrokerState] = {}  # by broker
         self._aliases = aliases
         self._configured_aliases: Sequence[str] = ()  # the setting `outbox_aliases`, set at build
         self._app_name = UNNAMED_APP  # set at build
@@ -207,14 +207,14 @@ class Tracked(Sender):
         yield from alias_errors
         if use.publishes and not alias_errors:
             for name, broker in use.brokers.items():
-                target = self._targets.get(name)
-                if target is None:  # The broker has no URL.
+                state = self._states.get(name)
+                if state is None:  # The broker has no URL.
                     continue
-                address = target_of(broker, self._app_name)
-                target.sender = KnownRelay(
+                address = address_of(broker, self._app_name)
+                state.sender = KnownRelay(
                     self._app_name, address, normalize_aliases([*self._aliases, *self._configured_aliases])
                 )
-                target.stored_as = msgspec.json.encode((name, self._app_name, address)).decode()
+                state.stored_as = msgspec.json.encode((name, self._app_name, address)).decode()
         # Only one group of a name may acknowledge.
         groups: dict[tuple[str, str], str] = {}
         for subscriber in use.subscribers:
@@ -233,9 +233,9 @@ class Tracked(Sender):
         self._acknowledger = None
         if self._is_active:
             self._acknowledger = Acknowledger(self._tracked, self._new_finished_publishes(app), self._again)
-        for target in self._targets.values():
-            target.delay_adjuster = DelayAdjuster(partial(app.forward, broker=target.broker, ordered=True))
-            target.throttle = FullQueueThrottle(3 * self._again)
+        for state in self._states.values():
+            state.delay_adjuster = DelayAdjuster(partial(app.forward, broker=state.broker, ordered=True))
+            state.throttle = FullQueueThrottle(3 * self._again)
 
     def _new_finished_publishes(self, app: RunningApp) -> FinishedPublishes | None:
         """Return the marks of finished messages. None for a store of another package that cannot keep them."""
@@ -248,15 +248,15 @@ class Tracked(Sender):
         """Send what was stored, and remove what was acknowledged."""
         if self._acknowledger is not None:
             await asyncio.gather(
-                self._acknowledger.run(), *(self._run_sending_loop(target) for target in self._targets.values())
+                self._acknowledger.run(), *(self._run_sending_loop(state) for state in self._states.values())
             )
 
     def stop(self) -> None:
         """See `Component.stop`."""
         if self._acknowledger is not None:
             self._acknowledger.stop()
-        for target in self._targets.values():
-            target.arrived.set()
+        for state in self._states.values():
+            state.arrived.set()
 
     async def close(self) -> None:
         """See `Component.close`."""
@@ -268,8 +268,8 @@ class Tracked(Sender):
         reasons = [self._store_trouble.text]
         if self._acknowledger is not None:
             reasons += [self._acknowledger.removal_trouble.text, self._acknowledger.lookup_trouble.text]
-        for target in self._targets.values():
-            reasons += [target.refusals.unhealthy_reason(), target.stray_trouble.text if target.has_stranded else None]
+        for state in self._states.values():
+            reasons += [state.refusals.unhealthy_reason(), state.stray_trouble.text if state.has_stranded else None]
         return Health(not any(reasons), "; ".join(filter(None, reasons)))
 
     def progress(self) -> Hashable:
@@ -281,16 +281,16 @@ class Tracked(Sender):
 
         A running app resends a due message long before it counts as overdue here.
         """
-        if not self._is_active or not self._targets:
+        if not self._is_active or not self._states:
             return ()
         overdue = [
             (stored_as, seconds)
             for stored_as, seconds in await self._tracked.overdue()
             if seconds > _STRAY_AFTER_SECONDS
         ]
-        own_names = {name for target in self._targets.values() for name in (target.broker, target.stored_as)}
+        own_names = {name for state in self._states.values() for name in (state.broker, state.stored_as)}
         unsent = [
-            receipt_of(target.unsent[0]) for target in self._targets.values() if target.unsent and not target.is_polling
+            receipt_of(state.unsent[0]) for state in self._states.values() if state.unsent and not state.is_polling
         ]
         return [*unsent, *(stored_as for stored_as, _ in overdue if stored_as in own_names)]
 
@@ -308,7 +308,7 @@ class Tracked(Sender):
 
     def for_publishes(self, broker: str) -> PublishMiddleware:
         """Return the middleware for what is published to one broker."""
-        target = self._targets.setdefault(broker, _BrokerState(broker))
+        state = self._states.setdefault(broker, _BrokerState(broker))
 
         async def track(message: Outgoing, call_next: NextPublish) -> object:
             if (
@@ -333,14 +333,14 @@ class Tracked(Sender):
             try:
                 # In a handler's transaction of the store, the row is a part of it, and is sent only after the commit.
                 if unit is not None and self._is_transaction_of(unit, self._store):
-                    await self._tracked.add_in(unit, target.stored_as, [row], due_after)
-                    await add_step(partial(self._queue_for_sending, target, row, prompt_until))
+                    await self._tracked.add_in(unit, state.stored_as, [row], due_after)
+                    await add_step(partial(self._queue_for_sending, state, row, prompt_until))
                     return None
-                await self._tracked.add(target.stored_as, [row], due_after)
+                await self._tracked.add(state.stored_as, [row], due_after)
             except BrokerError as error:
                 error_class = OutcomeUnknown if error.transient else Rejected
                 raise error_class(f"storing it: {error}", name=message.name, message_id=message.message_id) from error
-            await self._queue_for_sending(target, row, prompt_until)
+            await self._queue_for_sending(state, row, prompt_until)
             return None
 
         return track
@@ -357,69 +357,69 @@ class Tracked(Sender):
                     return True
         return False
 
-    async def _queue_for_sending(self, target: _BrokerState, row: Outgoing, prompt_until: float) -> None:
+    async def _queue_for_sending(self, state: _BrokerState, row: Outgoing, prompt_until: float) -> None:
         """Queue a row that has been stored, or send it directly if the sending loop has stopped.
 
         If the queue is full, the row is left to the store, and is sent when it is due.
         """
-        if self.stopping and not target.is_sending:
-            await self._send_batch(target, [row], prompt_until)
-        elif len(target.unsent) < _MAX_UNSENT_MESSAGES and target.unsent_bytes < _MAX_UNSENT_BYTES:
-            target.unsent.append(row)
-            target.prompt_until = min(target.prompt_until, prompt_until)
-            target.unsent_bytes += _body_size(row)
-            target.arrived.set()
+        if self.stopping and not state.is_sending:
+            await self._send_batch(state, [row], prompt_until)
+        elif len(state.unsent) < _MAX_UNSENT_MESSAGES and state.unsent_bytes < _MAX_UNSENT_BYTES:
+            state.unsent.append(row)
+            state.prompt_until = min(state.prompt_until, prompt_until)
+            state.unsent_bytes += _body_size(row)
+            state.arrived.set()
 
-    async def _run_sending_loop(self, target: _BrokerState) -> None:
-        target.is_sending = True
+    async def _run_sending_loop(self, state: _BrokerState) -> None:
+        state.is_sending = True
         try:
-            await self._send_until_drained(target)
+            await self._send_until_drained(state)
         finally:
-            target.is_sending = False
+            state.is_sending = False
 
-    async def _send_until_drained(self, target: _BrokerState) -> None:
+    async def _send_until_drained(self, state: _BrokerState) -> None:
         """Send new messages, and those that are due again. A failed message stays at the front."""
         loop = asyncio.get_running_loop()
         poll_at = loop.time()
         while True:
-            if not target.unsent:
-                target.is_behind = False
+            if not state.unsent:
+                state.is_behind = False
                 if self.stopping:
                     return
-                await target.arrived.wait_for(poll_at - loop.time())
+                await state.arrived.wait_for(poll_at - loop.time())
             if loop.time() >= poll_at:
                 # Poll every tenth of `again`, within 1 to 10 s.
                 poll_at = loop.time() + min(10.0, max(1.0, self._again / 10))
-                target.is_polling = True
-                due_rows = await self._fetch_due_rows(target)
-                target.is_polling = False
-                target.unsent += due_rows
-            batch = target.unsent[:_SEND_BATCH_SIZE]
-            target.unsent = target.unsent[_SEND_BATCH_SIZE:]
-            target.unsent_bytes = sum(map(_body_size, target.unsent))
-            prompt_until = target.prompt_until
-            if not target.unsent:
-                target.prompt_until = math.inf
-            failed = await self._send_batch(target, batch, prompt_until) if batch else []
-            target.is_cut_off = bool(failed)
+                state.is_polling = True
+                due_rows = await self._fetch_due_rows(state)
+                state.is_polling = False
+                state.unsent += due_rows
+            batch = state.unsent[:_SEND_BATCH_SIZE]
+            state.unsent = state.unsent[_SEND_BATCH_SIZE:]
+            state.unsent_bytes = sum(map(_body_size, state.unsent))
+            prompt_until = state.prompt_until
+            if not state.unsent:
+                state.prompt_until = math.inf
+            failed = await self._send_batch(state, batch, prompt_until) if batch else []
+            state.is_cut_off = bool(failed)
             if failed:
                 if self.stopping:
                     return  # another process sends them when they are due
-                target.unsent[:0] = failed
-                target.is_behind = True
+                state.unsent[:0] = failed
+                state.is_behind = True
                 await asyncio.sleep(1.0)
 
-    async def _fetch_due_rows(self, target: _BrokerState) -> list[Row]:
+    async def _fetch_due_rows(self, state: _BrokerState) -> list[Row]:
         """Return the stored rows that are due again and not queued yet, and update the gauges."""
         rows: list[Message] = []
         try:
-            for stored_as in self._own_stored_names(target, await self._tracked.overdue()):
+            for stored_as in self._own_stored_names(state, await self._tracked.overdue()):
                 # A sender that cannot reach the broker leaves the due messages to another process. So does one with a
                 # full buffer.
                 if (
-                    not target.is_cut_off
-                    and len(target.unsent) < _MAX_UNSENT_MESSAGES
-                    and target.unsent_bytes < _MAX_UNSENT_BYTES
+                    not state.is_cut_off
+                    and len(state.unsent) < _MAX_UNSENT_MESSAGES
+                    and state.unsent_bytes < _MAX_UNSENT_BYTES
                 ):
                     rows += await self._tracked.due(stored_as, self._again, _SEND_BATCH_SIZE)
             self._stored_count, self._oldest_seconds = await self._tracked.waiting()
@@ -428,58 +428,58 @@ class Tracked(Sender):
             if not error.transient:
                 raise
             self._store_trouble.failed(error)
-        queued_receipts = set(map(receipt_of, target.unsent))
+        queued_receipts = set(map(receipt_of, state.unsent))
         return [row for row in rows if receipt_of(row) not in queued_receipts]
 
-    def _own_stored_names(self, target: _BrokerState, overdue: Sequence[tuple[str, float]]) -> set[str]:
+    def _own_stored_names(self, state: _BrokerState, overdue: Sequence[tuple[str, float]]) -> set[str]:
         """Return the names under which messages to this broker are stored, and report those without a sender.
 
         `overdue` has each stored name with overdue messages, and the seconds of the oldest. A name is a JSON array of
         broker, app and address. It can also be the broker's name alone.
         """
-        own_names = {target.broker, target.stored_as}
+        own_names = {state.broker, state.stored_as}
         strays: list[Origin] = []
         for stored_as, seconds in overdue:
             with suppress(msgspec.DecodeError):
                 broker, app, address = msgspec.json.decode(stored_as, type=tuple[str, str, str])
-                if broker == target.broker and serves(target.sender, Origin(app, address)):
+                if broker == state.broker and serves(state.sender, Origin(app, address)):
                     own_names.add(stored_as)
-                elif broker == target.broker and seconds > _STRAY_AFTER_SECONDS:
+                elif broker == state.broker and seconds > _STRAY_AFTER_SECONDS:
                     strays.append(Origin(app, address))
-        target.has_stranded = any(stray.may_be_app(self._app_name) for stray in strays)
+        state.has_stranded = any(stray.may_be_app(self._app_name) for stray in strays)
         if strays:
-            target.stray_trouble.failed(strays[0].describe_stranded("Tracked"))
+            state.stray_trouble.failed(strays[0].describe_stranded("Tracked"))
         else:
-            target.stray_trouble.worked()
+            state.stray_trouble.worked()
         return own_names
 
-    async def _send_batch(self, target: _BrokerState, batch: Sequence[Row], prompt_until: float) -> list[Row]:
+    async def _send_batch(self, state: _BrokerState, batch: Sequence[Row], prompt_until: float) -> list[Row]:
         """Send rows, and return those that may not have reached the broker, to be tried again soon.
 
         Rows that the broker refuses are not returned. They stay in the store, and are tried again when they are due.
         """
         messages = [restore_message(row) for row in batch]
         label = {SEND_HEADER: new_stamp()}
-        is_late = target.is_behind or asyncio.get_running_loop().time() > prompt_until
+        is_late = state.is_behind or asyncio.get_running_loop().time() > prompt_until
         for row, message in zip(batch, messages, strict=True):
             if is_late or isinstance(row, Message):  # only a prompt first send has no label
                 message.headers = message.headers.merged(label)
-        errors = await target.throttle.send(batch, messages, partial(self._send_and_renew_refused, target))
+        errors = await state.throttle.send(batch, messages, partial(self._send_and_renew_refused, state))
         self._send_count += 1
-        target.refusals.record(messages, errors, self._again)
+        state.refusals.record(messages, errors, self._again)
         return [
             row for row, error in zip(batch, errors, strict=True) if isinstance(error, Unavailable | OutcomeUnknown)
         ]
 
     async def _send_and_renew_refused(
-        self, target: _BrokerState, rows: Sequence[Row], messages: Sequence[Outgoing]
+        self, state: _BrokerState, rows: Sequence[Row], messages: Sequence[Outgoing]
     ) -> Sequence[PublishError | None]:
         """Send messages, and store again those that a full queue refuses.
 
         Such a message may still reach another group, which then acknowledges it, although the full queue has never got
         it. So the store gets it again under a new receipt, which no group has seen.
         """
-        errors = await target.delay_adjuster.send(rows, messages)
+        errors = await state.delay_adjuster.send(rows, messages)
         refused = [row for row, error in zip(rows, errors, strict=True) if is_queue_full(error)]
         if not refused:
             return errors
@@ -491,7 +491,7 @@ class Tracked(Sender):
             )
         while True:
             try:
-                await self._tracked.add(target.stored_as, renewed, self._again)
+                await self._tracked.add(state.stored_as, renewed, self._again)
                 await self._tracked.acknowledge([receipt_of(row) for row in refused])
                 return errors
             except BrokerError as error:

@@ -25,7 +25,7 @@ from streamfw.message import Outgoing, Placed, Unique
 from .addresses import BrokerAddresses
 from .outbox import queue_of, row_of
 from .ownership import Origin, digest
-from .routing import queue_of_target
+from .routing import queue_of_address
 
 _PREFIX_LENGTH: Final = len(digest("")) + 1  # a digest and a colon
 
@@ -33,7 +33,7 @@ _PREFIX_LENGTH: Final = len(digest("")) + 1  # a digest and a colon
 class WaitingMessages(msgspec.Struct, frozen=True):
     """The delayed and unique messages of `broker` that wait in `store`.
 
-    - `by_target`: the rows go to the queue for the broker's address, because no relay reads the outbox's common table.
+    - `by_address`: the rows go to the queue for the broker's address, because no relay reads the outbox's common table.
     - `has_table`: returns whether a name is routed to a table of the user's. Its rows have their own due time, so they
       need not wait here.
     - `takes_new`: False if the broker is the store itself.
@@ -43,7 +43,7 @@ class WaitingMessages(msgspec.Struct, frozen=True):
     broker: str
     origin: Origin
     addresses: BrokerAddresses
-    by_target: bool
+    by_address: bool
     has_table: Callable[[str], object]
     takes_new: bool = True
 
@@ -96,8 +96,8 @@ class WaitingMessages(msgspec.Struct, frozen=True):
     def place(self, address: str, name: str) -> tuple[str, str]:
         """Return the queue that has the rows for an address and a name, and the prefix of their ids and keys."""
         queue = queue_of(self.broker)
-        if self.by_target:
-            queue = queue_of_target(queue, Origin(self.origin.app, address))
+        if self.by_address:
+            queue = queue_of_address(queue, Origin(self.origin.app, address))
         return queue, digest(f"{address} {name}") + ":"
 
     async def change_row(

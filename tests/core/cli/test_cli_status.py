@@ -22,12 +22,12 @@ from streamfw.message import Headers, Outgoing
 from streamfw.observe.diagnosis import WITHHELD_REASON, Diagnosis, diagnose_group
 from streamfw.outbox.outbox import queue_of
 from streamfw.outbox.ownership import Origin, digest
-from streamfw.outbox.routing import LEFT_SUFFIX, TARGET_GROUP, queue_of_target
+from streamfw.outbox.routing import ADDRESS_GROUP, LEFT_SUFFIX, queue_of_address
 from tests.core.kept_broker import KeptBroker, Run, kept_url, put, runner
 
 COMMAND = commands_on(MemoryBroker())
 _numbers = itertools.count()
-_TARGET = queue_of_target(queue_of("default"), Origin("shop", "kafka://localhost:9092"))
+_TARGET = queue_of_address(queue_of("default"), Origin("shop", "kafka://localhost:9092"))
 _HELD = f"{_TARGET}.{digest('orders')}"
 
 
@@ -95,8 +95,8 @@ def test_status_does_not_advise_to_forget_outbox_messages(run: Run, url: str, na
 @pytest.mark.parametrize(
     ("name", "group", "words"),
     [
-        (_TARGET, TARGET_GROUP, "wait for a relay"),
-        (queue_of("default"), TARGET_GROUP, "wait for a relay"),
+        (_TARGET, ADDRESS_GROUP, "wait for a relay"),
+        (queue_of("default"), ADDRESS_GROUP, "wait for a relay"),
         (queue_of("a"), "b", "stopped"),
     ],
 )

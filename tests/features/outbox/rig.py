@@ -11,7 +11,7 @@ from streamfw.errors.publishes import with_cause
 from streamfw.message import Message, Outgoing
 from streamfw.outbox.outbox import row_of
 from streamfw.outbox.ownership import Origin
-from streamfw.outbox.routing import queue_of_target
+from streamfw.outbox.routing import queue_of_address
 from tests.features.inbox.rig import spied
 from tests.virtual_time import now
 
@@ -48,7 +48,7 @@ async def running(component):
 
 
 def queue(relay):
-    return queue_of_target(COMMON, relay)
+    return queue_of_address(COMMON, relay)
 
 
 def origin(relay):

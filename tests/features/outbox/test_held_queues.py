@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from streamfw import Backoff, DeadLetter
 from streamfw.outbox import Outbox
-from streamfw.outbox.held_names import HeldNameState
-from streamfw.outbox.held_queues import HeldRowSender
-from streamfw.outbox.held_row_counter import HeldRowCounter
+from streamfw.outbox.refused_names import RefusedNameState
 from streamfw.outbox.routing import RowRouter
+from streamfw.outbox.set_aside_counter import SetAsideCounter
+from streamfw.outbox.set_aside_queues import SetAsideSender
 from tests.virtual_time import elapsed, in_virtual_time
 
 from .rig import AWAY, COMMON, FULL, NO_RIGHT, OUTAGE, SHOP, UNHEARD, Store, ids, queue, rows
@@ -25,7 +25,9 @@ class Process:
     def __init__(self, texts="", store=None, me=SHOP, batch=500, **refusals):
         self.store = store or Store()
         self.sharing = RowRouter(self.store, COMMON, me)
-        self.held = HeldRowSender(Outbox(backoff=BACKOFF, batch=batch), self.sharing, self.store, self.send, "relaying")
+        self.held = SetAsideSender(
+            Outbox(backoff=BACKOFF, batch=batch), self.sharing, self.store, self.send, "relaying"
+        )
         self.refusals = refusals
         self.calls = []
         self.times = []
@@ -34,7 +36,7 @@ class Process:
 
     def hold(self, texts, of=SHOP):
         for row in rows(texts, of):
-            self.store.put(self.sharing.held_queue(row, is_left=False), [row])
+            self.store.put(self.sharing.set_aside_queue(row, is_left=False), [row])
         self.held.wake()
 
     async def send(self, rows):
@@ -236,7 +238,7 @@ async def test_rows_of_a_running_neighbour_are_only_logged(alive, apps, is_healt
 @pytest.mark.parametrize("ending", ["accepted", "gone"])
 @pytest.mark.parametrize(("error", "again_at", "since"), [(FULL, 105, 100), (FULL, 107, 107), (UNHEARD, 105, 105)])
 def test_a_refusal_begins_anew_unless_a_queue_was_lately_full(error, again_at, since, ending):
-    name = HeldNameState(BACKOFF, 6)
+    name = RefusedNameState(BACKOFF, 6)
     assert not name.record_oldest(1, 100)
     name.record_refusal(error, 100)
     if ending == "accepted":
@@ -249,7 +251,7 @@ def test_a_refusal_begins_anew_unless_a_queue_was_lately_full(error, again_at, s
 
 
 def test_the_times_of_searches_and_of_leaving_rows_to_others():
-    name = HeldNameState(BACKOFF, 6)
+    name = RefusedNameState(BACKOFF, 6)
     name.record_refusal(NO_RIGHT, 100)
     assert (name.is_left_to_others(105), name.is_left_to_others(107), name.start_search_if_due(200)) == (
         True,
@@ -279,7 +281,7 @@ async def test_rows_are_counted_again_after_enough_changes_or_time(added, is_out
     held = f"{queue(SHOP)}.a"
     store = Store()
     store.put(held, rows("ak1") * 100)
-    count = HeldRowCounter(store)
+    count = SetAsideCounter(store)
     assert await count.update([held]) == {held: 100}
     await store.remove([1])
     store.put(held, rows("ak1") * added)

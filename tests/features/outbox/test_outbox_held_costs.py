@@ -9,7 +9,7 @@ import pytest
 
 from streamfw import App, Backoff, subscriber
 from streamfw.errors import Unroutable
-from streamfw.outbox import Tracked, held_names, held_queues
+from streamfw.outbox import Tracked, refused_names, set_aside_queues
 from streamfw_mysql import MySqlBroker
 from streamfw_postgres import PostgresBroker
 from streamfw_rabbit import Exchange, RabbitBroker, RabbitQueue
@@ -26,7 +26,7 @@ from tests.helpers import eventually, worked_off
 from tests.services import mysql as mysql_services
 
 
-def held_count(app):
+def set_aside_count(app):
     return app.snapshot().components[0].gauges["held"]
 
 
@@ -53,10 +53,10 @@ async def test_one_message_probes_a_full_queue(sqlite_site, key_of, relays, dela
 
 async def test_relays_share_the_pause_between_two_probes(sqlite_site, monkeypatch):  # noqa: F811
     """The first relay has a long pause. The second one would try again and again."""
-    monkeypatch.setattr(held_queues, "GRACE_SECONDS", 6000)
-    refusals, refused = [], held_queues.HeldNameState.record_refusal
+    monkeypatch.setattr(set_aside_queues, "GRACE_SECONDS", 6000)
+    refusals, refused = [], set_aside_queues.RefusedNameState.record_refusal
     monkeypatch.setattr(
-        held_queues.HeldNameState, "record_refusal", lambda *arguments: refusals.append(refused(*arguments))
+        set_aside_queues.RefusedNameState, "record_refusal", lambda *arguments: refusals.append(refused(*arguments))
     )
     first, second = Login([], placed=full_queue), Login([], placed=full_queue)
     async with sqlite_site.app(first, backoff=Backoff(first=6000, max=6000)).running() as app:
@@ -106,14 +106,14 @@ async def test_a_key_that_stays_refused_does_not_keep_the_others_of_its_name(sql
         return [full_queue() if one.key in full else (await accept(self, [one]))[0] for one in messages]
 
     monkeypatch.setattr(LoginConnection, "publish", by_partition)
-    monkeypatch.setattr(held_names, "SEARCH_AFTER_SECONDS", 0.0)
-    monkeypatch.setattr(held_names, "_MIN_SEARCH_INTERVAL", 0.0)
+    monkeypatch.setattr(refused_names, "SEARCH_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(refused_names, "_MIN_SEARCH_INTERVAL", 0.0)
     async with sqlite_site.app(Login(got := [])).running() as app:
         for number, key in enumerate("wxyzwxyz"):
             await app.publish("placed", number, key=key)
-        await eventually(lambda: held_count(app) == 8)
+        await eventually(lambda: set_aside_count(app) == 8)
         full -= set("yz")
-        await eventually(lambda: held_count(app) == 4)
+        await eventually(lambda: set_aside_count(app) == 4)
     assert sorted(got, key=lambda one: one[0]) == [
         (key, "placed", n) for key, n in zip("yyzz", (2, 6, 3, 7), strict=True)
     ]
@@ -137,7 +137,7 @@ async def test_the_healthy_group_beside_a_full_one_on_rabbit(sqlite_site, rabbit
             await eventually(lambda: len(got) == 40 and max(got.values()) > 6 and "queue is full" in problem(app))
             assert len([number for number, count in got.items() if count > 1]) == 1
             await full.delete(if_unused=False, if_empty=False)
-            await eventually(lambda: held_count(app) == 0 and app.health().ok)
+            await eventually(lambda: set_aside_count(app) == 0 and app.health().ok)
 
 
 # -- rows that the store reads. Each fixture returns a site, and a function that counts them while no app runs.
@@ -201,14 +201,14 @@ async def test_a_publish_and_a_retry_read_few_of_the_held_rows(store, counted, k
     async with site.app(login).running() as app:
         for name in login.refuses:
             await app.publish_many(name, range(backlog // 2), key_of=lambda number: str(number % keys))
-        await worked_off(lambda: abs(backlog - held_count(app)))
+        await worked_off(lambda: abs(backlog - set_aside_count(app)))
     before = await reads()
     async with site.app(login).running() as app:
         await eventually(lambda: "nobody reads it" in problem(app) or "full" in problem(app))
         for number in range(20):
             for name in ("placed", "ship"):
                 await app.publish(name, number, key=str(number % keys))
-            await eventually(lambda number=number: len(got) > number and held_count(app) == backlog + number + 1)
+            await eventually(lambda number=number: len(got) > number and set_aside_count(app) == backlog + number + 1)
     assert await reads() - before < 10 * backlog  # the start counts the rows
 
 

@@ -15,7 +15,7 @@ from streamfw.outbox.outbox import Outbox, row_of
 from streamfw.outbox.ownership import Origin
 from streamfw.outbox.relay import Relay
 from streamfw.outbox.relay_results import SEND_HERE, MoveStep
-from streamfw.outbox.routing import RowRouter, queue_of_target
+from streamfw.outbox.routing import RowRouter, queue_of_address
 from tests.helpers import eventually
 
 A = KnownRelay("a", "kafka://1", since=1.0)
@@ -36,14 +36,14 @@ async def way(me, relays, origin):
 async def test_two_groups_do_not_leave_a_row_to_each_other():
     assert [await way(me, [A, B, C], Origin("a", A.target)) for me in (A, B, C)] == [
         SEND_HERE,
-        queue_of_target("outbox", A),
+        queue_of_address("outbox", A),
         None,
     ]
 
 
 async def test_a_row_is_not_left_to_a_retired_relay():
     old = KnownRelay("a", A.target, group="old", since=1.0, alive=False)
-    assert await way(B, [A, B, old], Origin("a", A.target)) == queue_of_target("outbox", A)
+    assert await way(B, [A, B, old], Origin("a", A.target)) == queue_of_address("outbox", A)
     assert await way(C, [C, old], Origin("a", A.target, "old", False)) == SEND_HERE
 
 

@@ -17,7 +17,7 @@ from streamfw.contracts.store.relays import RelayStore
 from streamfw.errors import Blocked, BrokerRefused, BrokerUnavailable, Rejected, Unavailable, Unroutable
 from streamfw.errors.publishes import lacks_right, with_cause
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
-from streamfw.outbox import Outbox, held_queues, leftovers, refusals, relay
+from streamfw.outbox import Outbox, leftovers, refusals, relay, set_aside_queues
 from streamfw.outbox.outbox import destination_of
 from streamfw.outbox.routing import RowRouter
 from streamfw_kafka import KafkaBroker
@@ -37,7 +37,7 @@ SLOTS = "from pg_replication_slots where database = current_database()"
 def _short_pauses(monkeypatch):
     monkeypatch.setattr(relay, "POLL_SECONDS", 0.1)
     monkeypatch.setattr(refusals, "UNHEALTHY_AFTER_SECONDS", 0.1)
-    monkeypatch.setattr(held_queues, "GRACE_SECONDS", 0.2)
+    monkeypatch.setattr(set_aside_queues, "GRACE_SECONDS", 0.2)
 
 
 class Site:
@@ -154,7 +154,7 @@ async def test_a_refused_message_holds_back_only_its_name_and_key(site, refusal,
 @pytest.mark.parametrize("named", [False, True])
 async def test_a_relay_without_a_right_leaves_the_row_to_another(site, named, monkeypatch):
     """Both may publish "log", which must not overtake what only the other relay can send."""
-    monkeypatch.setattr(held_queues, "GRACE_SECONDS", 600)
+    monkeypatch.setattr(set_aside_queues, "GRACE_SECONDS", 600)
     got, sent = [], []
     logins = {"a": Login(got, b=no_right), "b": Login(got, a=no_right)}
     apps = {name: site.app(login, name=name if named else None) for name, login in logins.items()}
@@ -174,10 +174,10 @@ async def test_a_relay_without_a_right_leaves_the_row_to_another(site, named, mo
 
 async def test_a_relay_without_a_right_takes_one_turn_during_the_grace(sqlite_site, monkeypatch):
     """Otherwise many of them keep out the one relay that has the right."""
-    monkeypatch.setattr(held_queues, "GRACE_SECONDS", 600)
-    turns, in_turn = [], held_queues.HeldRowSender._send_during_turn
+    monkeypatch.setattr(set_aside_queues, "GRACE_SECONDS", 600)
+    turns, in_turn = [], set_aside_queues.SetAsideSender._send_under_lock
     monkeypatch.setattr(
-        held_queues.HeldRowSender, "_send_during_turn", lambda *arguments: turns.append(1) or in_turn(*arguments)
+        set_aside_queues.SetAsideSender, "_send_under_lock", lambda *arguments: turns.append(1) or in_turn(*arguments)
     )
     async with sqlite_site.app(Login([], b=no_right)).running() as app:
         for count, key in enumerate("wxyz", 1):
@@ -188,14 +188,14 @@ async def test_a_relay_without_a_right_takes_one_turn_during_the_grace(sqlite_si
 
 async def test_other_names_pass_when_the_grace_ends(sqlite_site, monkeypatch):
     """No retry and no regular look comes in time."""
-    go_through = held_queues.HeldRowSender._scan
+    go_through = set_aside_queues.SetAsideSender._scan
 
     async def never_busy(self):
         await go_through(self)
         return False
 
-    monkeypatch.setattr(held_queues.HeldRowSender, "_scan", never_busy)
-    monkeypatch.setattr(held_queues, "GRACE_SECONDS", 1.0)
+    monkeypatch.setattr(set_aside_queues.SetAsideSender, "_scan", never_busy)
+    monkeypatch.setattr(set_aside_queues, "GRACE_SECONDS", 1.0)
     monkeypatch.setattr(relay, "POLL_SECONDS", 6000)
     login = Login(got := [], placed=no_right)
     async with sqlite_site.app(login, backoff=Backoff(first=6000, max=6000)).running() as app:
@@ -210,7 +210,7 @@ def handed_over(monkeypatch):
 
     async def recording(self, rows):
         await hand_over(self, rows)
-        moved.extend(row for row, queue in rows if queue != self.target_queue(queue))
+        moved.extend(row for row, queue in rows if queue != self.address_queue(queue))
 
     monkeypatch.setattr(RowRouter, "hand_over", recording)
     return moved
@@ -246,7 +246,7 @@ async def test_a_key_regains_its_order_when_another_relay_sends_the_held_rows(sq
     login = Login(got := [], placed=lambda: Unroutable("nobody reads it"))
     async with sqlite_site.app(login).running() as app:
         with monkeypatch.context() as patch:
-            patch.setattr(held_queues.HeldRowSender, "_send_during_turn", turn_of_another)
+            patch.setattr(set_aside_queues.SetAsideSender, "_send_under_lock", turn_of_another)
             sent = await publish(app, ["placed"], keys="x")
             await eventually(lambda: app.snapshot().components[0].gauges["held"] == 2)
             login.refuses.clear()
@@ -382,7 +382,7 @@ async def test_no_row_is_lost_when_each_step_in_the_store_fails_once(site, monke
 
     login = Login(got := [], placed=lambda: Unroutable("nobody reads it"))
     async with site.app(login).running() as app:
-        for method in ("snapshot", "route", "hand_over", "find_rows_behind_held", "store_dead_letters"):
+        for method in ("snapshot", "route", "hand_over", "find_rows_behind_set_aside", "store_dead_letters"):
             fail_once(RowRouter, method)
         for method in ("read", "take_turn", "remove_read"):
             fail_once(type(RelayStore.of(app.connection("db")).relays().held()), method)

@@ -135,7 +135,7 @@ async def test_held_rows_of_a_former_address_stay_where_they_are():
     store = Store(replace(WIDER, alive=False), BANK)
     for relay in WIDER, BANK:
         store.put(f"{queue(relay)}.held", rows("ak1", relay))
-    assert (await RowRouter(store, COMMON, SHOP).snapshot()).held_queues == [f"{queue(WIDER)}.held"]
+    assert (await RowRouter(store, COMMON, SHOP).snapshot()).set_aside_queues == [f"{queue(WIDER)}.held"]
 
 
 @pytest.mark.parametrize(
@@ -146,10 +146,10 @@ async def test_the_rows_that_follow_a_held_one(is_left, is_accepted, places):
     store = Store()
     sharing = RowRouter(store, COMMON, SHOP)
     batch = rows("bk1 a-2 ak3 aj4 ak5")
-    held = sharing.held_queue(batch[2], is_left)
+    held = sharing.set_aside_queue(batch[2], is_left)
     store.put(held, rows("ak0 a-0"))
-    expected = {place: sharing.held_queue(batch[place], is_left or is_accepted) for place in places}
-    assert await sharing.find_rows_behind_held(batch, [held], [held] * is_accepted) == expected
+    expected = {place: sharing.set_aside_queue(batch[place], is_left or is_accepted) for place in places}
+    assert await sharing.find_rows_behind_set_aside(batch, [held], [held] * is_accepted) == expected
 
 
 @in_virtual_time

@@ -37,7 +37,7 @@ from streamfw.outbox.addresses import BrokerAddresses
 from streamfw.outbox.leftovers import LeftoverMonitor
 from streamfw.outbox.outbox import Outbox, common_source, queue_of, slot_options
 from streamfw.outbox.outbox_unit import OutboxUnit
-from streamfw.outbox.ownership import Origin, alias_mistakes, normalize_aliases, target_of
+from streamfw.outbox.ownership import Origin, address_of, alias_mistakes, normalize_aliases
 from streamfw.outbox.relay import Relay
 from streamfw.outbox.store import OutboxSlots
 from streamfw.outbox.tracked import Tracked
@@ -129,7 +129,7 @@ class OutboxSetup:
             return Origin(app_name, "", outbox.group, relays=False)
         broker = self.brokers[name]
         is_used = outbox.relay or any(declaration.broker == name for declaration in declared)
-        address = target_of(broker, app_name) if is_used or broker.url != "memory://" else ""
+        address = address_of(broker, app_name) if is_used or broker.url != "memory://" else ""
         return Origin(app_name, address, outbox.group, outbox.relay)
 
     def _needs_stamps(self, name: str) -> bool:

@@ -12,7 +12,7 @@ from streamfw.errors import Unavailable
 from streamfw.outbox import delays, outbox, relay
 from streamfw.outbox.outbox import restore_message, row_of
 from streamfw.outbox.ownership import Origin, normalize_aliases
-from streamfw.outbox.routing import queue_of_target
+from streamfw.outbox.routing import queue_of_address
 from streamfw.util.addresses import same_broker
 from streamfw_postgres import PostgresBroker, Queue
 from tests.features.outbox.postgres.kit import Target, app_of, empty, store
@@ -135,7 +135,7 @@ async def test_two_addresses_of_one_broker_keep_the_order_of_parked_keys(url, sq
             origin = Origin("default", target.address())
             message = Outgoing(name="nowhere", body=b"%d" % number, message_id=str(number), key=str(number))
             row = row_of(message, "default", origin)
-            row.name = queue_of_target("outbox.default", origin)
+            row.name = queue_of_address("outbox.default", origin)
             await a.connection("db").publish([row])
         await store(a, sql, [2, 3], key_of=lambda number: str(number % 2))
         await store(b, sql, [4, 5], key_of=lambda number: str(number % 2))

@@ -1,7 +1,8 @@
 """Decides when a relay retries a name whose outbox rows the broker has refused. No I/O.
 
 If the broker refuses a name, for example because the topic is missing, its rows are set aside in a queue of their own;
-see `held_queues`. One refusal stands for all rows of its name, so only the oldest row is tried again, with a backoff.
+see `set_aside_queues`. One refusal stands for all rows of its name, so only the oldest row is tried again, with a
+backoff.
 
 A name is *open*, so that its rows may be tried, while no refusal stands or its retry is due. A refusal ends when a row
 is accepted. It also ends when the oldest row has gone, because another relay may be sending the rows.
@@ -56,8 +57,8 @@ class NameRefusal(NamedTuple):
     holds_key: bool
 
 
-class HeldNameState:
-    """The state of one name with held rows, as one relay knows it. Times are those of `time.monotonic`.
+class RefusedNameState:
+    """The state of one name with set-aside rows, as one relay knows it. Times are those of `time.monotonic`.
 
     `grace`: the seconds for which a refusal that `may_succeed_soon` holds back its keys for all names.
     """

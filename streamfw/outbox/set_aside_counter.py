@@ -20,8 +20,8 @@ _READS_PER_SECOND: Final = 500  # while other relays remove rows, full counts ma
 _MAX_COUNT_AGE_SECONDS: Final = 600.0  # for which a full count is trusted
 
 
-class HeldRowCounter:
-    """The approximate number of rows in the held queues of one relay, as `total`."""
+class SetAsideCounter:
+    """The approximate number of rows in the set-aside queues of one relay, as `total`."""
 
     def __init__(self, store: HeldRows) -> None:
         self._store = store
@@ -43,7 +43,7 @@ class HeldRowCounter:
             self.total -= 1
 
     async def update(self, queues: Sequence[str]) -> dict[str, int]:
-        """Update the count. `queues` are the held queues that have rows.
+        """Update the count. `queues` are the set-aside queues that have rows.
 
         Return the id of the newest row of each queue that has grown.
         """

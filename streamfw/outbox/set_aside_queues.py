@@ -1,29 +1,29 @@
 """Retries the outbox rows that a broker has refused because of their name.
 
 A relay keeps the order of each key. So if one topic is missing, its refused row would block the rows of the same key
-for all other topics. To avoid that, the relay moves the row to a held queue, one for each target and name. Later rows
-of that name and key follow it there.
+for all other topics. To avoid that, the relay moves the row to a set-aside queue, one for each address and name. Later
+rows of that name and key follow it there.
 
-Held queues have no subscriber, because a store may give a key to the same process for ever, and that process may lack
-the permission to publish. Instead, every relay of the target runs a `HeldRowSender`, which scans them, the oldest row
-first. Only one relay sends at a time, under a lock in the store that expires.
+Set-aside queues have no subscriber, because a store may give a key to the same process for ever, and that process may
+lack the permission to publish. Instead, every relay of the address runs a `SetAsideSender`, which scans them, the
+oldest row first. Only one relay sends at a time, under a lock in the store that expires.
 
-Each name has a second held queue, whose rows are called *left*. It preserves the order of a key across names: all later
-rows of a left row's key follow it, whatever their names. It is used in two cases:
+Each name has a second set-aside queue, whose rows are called *left*. It preserves the order of a key across names: all
+later rows of a left row's key follow it, whatever their names. It is used in two cases:
 
 - The refusal may end soon, because another relay has the permission, or a queue is full only for a moment. Other names
-  may pass such rows after `GRACE_SECONDS`. Meanwhile a relay without the permission takes no turn for that name, or
+  may pass such rows after `GRACE_SECONDS`. Meanwhile a relay without the permission takes no lock for that name, or
   many such relays would keep the others out.
-- The broker *accepts* the name again. A busy key might never empty its held queue, so the rows of its keys now follow
-  it for all names. Rows that are already held stay where they are, because a move would change their order.
+- The broker *accepts* the name again. A busy key might never empty its set-aside queue, so the rows of its keys now
+  follow it for all names. Rows that are already set aside stay where they are, because a move would change their order.
 
-No step reads a whole queue. One refusal stands for all rows of its name; see `held_names`. Lists leave out the names
+No step reads a whole queue. One refusal stands for all rows of its name; see `refused_names`. Lists leave out the names
 that others may pass, and end after `_MAX_SEARCHED_ROWS` rows.
 
-A held queue is named ``outbox.<broker>.to-<digest>.<digest>``, and the name of a second queue ends in ``.left``. Held
-rows of an app with another name are only logged while that app runs a relay. Otherwise they fail health, because a
-stopped neighbour looks like a former name of this app. A store in memory has no held queues, so there a refused row
-holds back its key for all names.
+A set-aside queue is named ``outbox.<broker>.to-<digest>.<digest>``, and the name of a second queue ends in ``.left``.
+Set-aside rows of an app with another name are only logged while that app runs a relay. Otherwise they fail health,
+because a stopped neighbour looks like a former name of this app. A store in memory has no set-aside queues, so there a
+refused row holds back its key for all names.
 
 A refusal may concern only some keys, as when one partition is full. So after 30 s of refusals, each retry also tries
 other keys among the `_MAX_SEARCHED_ROWS` oldest rows, until one is refused. About 3 s after a name is accepted again,
@@ -48,13 +48,13 @@ from streamfw.outcome import DeadLetter
 from streamfw.util.signal import Signal
 
 from . import refusals
-from .held_names import HeldNameState, concerns_only_name
-from .held_row_counter import HeldRowCounter
 from .outbox import Outbox, origin_of
+from .refused_names import RefusedNameState, concerns_only_name
 from .routing import LEFT_SUFFIX, RowRouter
+from .set_aside_counter import SetAsideCounter
 
 GRACE_SECONDS = 6.0  # for which the left rows of a name hold back all names
-_TURN_SECONDS: Final = 30.0  # until the turn of a killed process expires
+_LOCK_SECONDS: Final = 30.0  # until the lock of a killed process expires
 _MIN_POLL_SECONDS: Final = 0.05
 _MAX_SEARCHED_ROWS: Final = 500  # rows that are searched for one that may be sent
 ACCEPTED: Final = None  # the broker has the row's message
@@ -62,8 +62,8 @@ ACCEPTED: Final = None  # the broker has the row's message
 SendResult = PublishError | DeadLetter | None
 
 
-class _HeldRow(NamedTuple):
-    """A row in a held queue. `name_queue` identifies its name: it is `queue` without the suffix ``.left``."""
+class _SetAsideRow(NamedTuple):
+    """A row in a set-aside queue. `name_queue` identifies its name: it is `queue` without the suffix ``.left``."""
 
     id: int
     queue: str
@@ -72,28 +72,29 @@ class _HeldRow(NamedTuple):
 
 
 class _Sweep:
-    """The state of one scan of the held queues.
+    """The state of one scan of the set-aside queues.
 
-    - `targets`: the queues of the targets, with whose names the names of their held queues begin.
+    - `address_queues`: the queues with whose names the names of the set-aside queues begin.
     - `proven`: the name queues of which the broker has accepted a row in this scan.
     - `refused`: the name queues that it has refused in this scan.
     """
 
-    def __init__(self, targets: Sequence[str]) -> None:
-        self.targets = targets
+    def __init__(self, address_queues: Sequence[str]) -> None:
+        self.address_queues = address_queues
         self.proven: set[str] = set()
         self.refused: set[str] = set()
 
 
-class HeldRowSender:
-    """Sends the held rows of one relay's target, in a background task.
+class SetAsideSender:
+    """Sends the set-aside rows of one relay's address, in a background task.
 
-    A *name queue* is the first held queue of a name, and stands for both of its queues. Each scan updates a
-    `HeldNameState` for each name queue, chooses the rows that are due, sends them during a turn, and updates health.
+    A *name queue* is the first set-aside queue of a name, and stands for both of its queues. Each scan updates a
+    `RefusedNameState` for each name queue, chooses the rows that are due, sends them under the lock, and updates
+    health.
 
     - `sharing`: knows the queues and the other relays of this outbox.
-    - `store`: reads and removes held rows, and grants turns. `take_turn` with 0 seconds ends a turn, or only tests for
-      one.
+    - `store`: reads and removes set-aside rows, and grants locks. `take_turn` with 0 seconds releases a lock, or only
+      tests for one.
     - `send`: publishes rows in order by key.
     - `activity`: describes the work in log lines and health.
     """
@@ -111,22 +112,22 @@ class HeldRowSender:
         self._store = store
         self._send = send
         self._trouble = Trouble(logging.getLogger("streamfw"), activity)
-        # Identifies this relay's turns. It is odd, because even tokens are for heartbeats.
+        # Identifies this relay's locks. It is odd, because even tokens are for heartbeats.
         self._token = secrets.randbits(30) | 1
-        self._states: dict[str, HeldNameState] = {}  # by name queue
+        self._states: dict[str, RefusedNameState] = {}  # by name queue
         self._nonempty: set[str] = set()  # the name queues with rows
-        self._counter = HeldRowCounter(store)
+        self._counter = SetAsideCounter(store)
         self._added_since_count = 0  # rows that came after the last count began
         self._signal = Signal()
         self._was_woken = False  # whether `wake` was called since the last scan began
         self._stopping = False  # whether `stop` was called
-        self.is_standby = False  # it takes no turns, because it cannot reach the broker
+        self.is_standby = False  # it takes no locks, because it cannot reach the broker
         self.unhealthy_reason: str | None = None  # why the app is unhealthy, if it is
         self.accepted_queues: set[str] = set()  # the name queues with rows whose name the broker accepts again
 
     @property
     def count(self) -> int:
-        """The number of held rows.
+        """The number of set-aside rows.
 
         It is a maximum and not a sum, because the last count may already include the added rows.
         """
@@ -138,7 +139,7 @@ class HeldRowSender:
         self.wake()
 
     def wake(self) -> None:
-        """Scan the held queues soon."""
+        """Scan the set-aside queues soon."""
         self._was_woken = True
         self._signal.set()
 
@@ -148,11 +149,13 @@ class HeldRowSender:
         self.wake()
 
     async def run(self, max_interval: float) -> None:
-        """Send held rows until `stop`. While there are some, two scans are at most `max_interval` seconds apart."""
+        """Send set-aside rows until `stop`. While there are some, two scans are at most `max_interval` seconds
+        apart."""
         interval = max_interval
         has_failed = False
         while not self._stopping:
-            # With no held rows and nothing recent, sleep until `wake`. Otherwise sleep until the next poll or retry.
+            # With no set-aside rows and nothing recent, sleep until `wake`. Otherwise sleep until the next poll or
+            # retry.
             if not self._was_woken and interval >= max_interval and not (self._nonempty or has_failed):
                 await self._signal.wait()
             elif not self._was_woken:
@@ -180,7 +183,7 @@ class HeldRowSender:
         return min(retry_times, default=float("inf")) - time.monotonic()
 
     async def _cool_down(self, seconds: float) -> None:
-        """Pause, so that other relays can take the turn and the store can do other work.
+        """Pause, so that other relays can take the lock and the store can do other work.
 
         Only `stop` ends this early.
         """
@@ -191,15 +194,15 @@ class HeldRowSender:
     async def _scan(self) -> bool:
         """Send the rows that are due. Return whether there were new ones, or some are left to send."""
         self._added_since_count = 0
-        sweep = _Sweep(sorted(set(map(self._sharing.target_queue, (await self._sharing.snapshot()).held_queues))))
-        is_busy = await self._update_states(sweep.targets)
+        sweep = _Sweep(sorted(set(map(self._sharing.address_queue, (await self._sharing.snapshot()).set_aside_queues))))
+        is_busy = await self._update_states(sweep.address_queues)
         started_at = time.monotonic()
         if (
             not self.is_standby
             and (rows := await self._choose_rows(sweep))
-            and not await self._send_during_turn(rows, sweep)
+            and not await self._send_under_lock(rows, sweep)
         ):
-            is_busy = True  # the turn has ended, or another relay has it
+            is_busy = True  # the lock has ended, or another relay has it
         else:
             for state in self._states.values():
                 if state.refusal is not None and state.retry_at <= started_at and not self.is_standby:
@@ -208,20 +211,22 @@ class HeldRowSender:
         self._update_health()
         return is_busy
 
-    def _state_of(self, name_queue: str) -> HeldNameState:
+    def _state_of(self, name_queue: str) -> RefusedNameState:
         if name_queue not in self._states:
-            self._states[name_queue] = HeldNameState(self._outbox.backoff, GRACE_SECONDS)
+            self._states[name_queue] = RefusedNameState(self._outbox.backoff, GRACE_SECONDS)
         return self._states[name_queue]
 
-    async def _oldest_rows(self, targets: Sequence[str], limit: int, excluded: Collection[str] = ()) -> list[_HeldRow]:
+    async def _oldest_rows(
+        self, address_queues: Sequence[str], limit: int, excluded: Collection[str] = ()
+    ) -> list[_SetAsideRow]:
         """Return the oldest rows: `limit` or more of each queue, except for the name queues in `excluded`."""
         excluded_queues = [name_queue + suffix for name_queue in excluded for suffix in ("", LEFT_SUFFIX)]
-        listed = await self._store.oldest(targets, limit, excluded_queues) if targets else ()
-        return [_HeldRow(row_id, queue, queue.removesuffix(LEFT_SUFFIX), key) for row_id, queue, key in listed]
+        listed = await self._store.oldest(address_queues, limit, excluded_queues) if address_queues else ()
+        return [_SetAsideRow(row_id, queue, queue.removesuffix(LEFT_SUFFIX), key) for row_id, queue, key in listed]
 
-    async def _update_states(self, targets: Sequence[str]) -> bool:
+    async def _update_states(self, address_queues: Sequence[str]) -> bool:
         """Read both ends of each queue, and update the states and the count. Return whether there are new rows."""
-        rows = await self._oldest_rows(targets, 1)
+        rows = await self._oldest_rows(address_queues, 1)
         now = time.monotonic()
         oldest_ids = {row.name_queue: row.id for row in reversed(rows)}  # reversed, so that the oldest row wins
         self._nonempty = set(oldest_ids)
@@ -254,7 +259,7 @@ class HeldRowSender:
             if (refusal := self._states[name_queue].refusal) and not refusal.holds_key
         }
 
-    async def _choose_rows(self, sweep: _Sweep) -> list[_HeldRow]:
+    async def _choose_rows(self, sweep: _Sweep) -> list[_SetAsideRow]:
         """Return the rows for the next publish.
 
         It lists as many of the oldest rows as could be sent. If none of those can, it lists eight times as many, and so
@@ -270,21 +275,21 @@ class HeldRowSender:
         size = int(min(capacity, batch))
         max_size = max(batch, _MAX_SEARCHED_ROWS)
         while size:
-            rows = (await self._oldest_rows(sweep.targets, size, self._passable(blocked)))[:size]
+            rows = (await self._oldest_rows(sweep.address_queues, size, self._passable(blocked)))[:size]
             if (chosen := self._rows_for_one_call(rows, blocked, sweep.proven)) or len(rows) < size or size == max_size:
                 return chosen[:batch]
             size = min(8 * size, max_size)
         return []
 
     def _rows_for_one_call(
-        self, rows: Sequence[_HeldRow], blocked: Collection[str], proven: Collection[str]
-    ) -> list[_HeldRow]:
+        self, rows: Sequence[_SetAsideRow], blocked: Collection[str], proven: Collection[str]
+    ) -> list[_SetAsideRow]:
         """Return those of these rows that go into one call.
 
         A broker may fail a whole call for a missing permission. So only the name queues in `proven` share a call. Any
         other name is probed with a single row.
         """
-        chosen: list[_HeldRow] = []
+        chosen: list[_SetAsideRow] = []
         chosen_counts: Counter[str] = Counter()
         waiting_keys: set[str] = set()  # keys with an earlier row that stays, which later rows must not overtake
         for row in rows:
@@ -302,12 +307,12 @@ class HeldRowSender:
                 waiting_keys.add(row.key)
         return chosen
 
-    async def _send_during_turn(self, rows: Sequence[_HeldRow], sweep: _Sweep) -> bool:
-        """Send these rows, and those that are due after them. Return False if some are left for the next turn."""
-        until = time.monotonic() + _TURN_SECONDS / 3  # stop well before the lease expires
+    async def _send_under_lock(self, rows: Sequence[_SetAsideRow], sweep: _Sweep) -> bool:
+        """Send these rows, and those that are due after them. Return False if some are left for the next time."""
+        until = time.monotonic() + _LOCK_SECONDS / 3  # stop well before the lease expires
         try:
             while rows:
-                if time.monotonic() > until or not await self._renew_turn(sweep):
+                if time.monotonic() > until or not await self._renew_lock(sweep):
                     return False
                 await self._try_rows(rows, sweep)
                 rows = await self._choose_rows(sweep)
@@ -315,12 +320,12 @@ class HeldRowSender:
                 if self._states[name_queue].start_search_if_due(time.monotonic()):
                     await self._try_other_keys(name_queue, sweep)
         finally:
-            with suppress(BrokerError):  # if this fails, the turns expire by themselves
-                for target in sweep.targets:
-                    await self._store.take_turn(target, self._token, 0.0)
+            with suppress(BrokerError):  # if this fails, the locks expire by themselves
+                for address_queue in sweep.address_queues:
+                    await self._store.take_turn(address_queue, self._token, 0.0)
         return True
 
-    async def _try_rows(self, rows: Sequence[_HeldRow], sweep: _Sweep) -> None:
+    async def _try_rows(self, rows: Sequence[_SetAsideRow], sweep: _Sweep) -> None:
         """Send rows, and record the results.
 
         Each try of a full queue leaves a copy in the other queues, so the backoff after it applies to all relays. It is
@@ -328,20 +333,24 @@ class HeldRowSender:
         again.
         """
         state = self._state_of(rows[0].name_queue)
-        backoff_turn = f"{rows[0].name_queue} try"
+        backoff_lock = f"{rows[0].name_queue} try"
         if (error := state.full_queue_error) is not None and not await self._store.take_turn(
-            backoff_turn, self._token, 0.0
+            backoff_lock, self._token, 0.0
         ):
             self._record_results([(rows[0], error)], sweep)
             return
         self._record_results(await self._send_and_remove(rows), sweep)
         if state.full_queue_error is not None:
-            await self._store.take_turn(backoff_turn, self._token, max(0.0, state.retry_at - time.monotonic()))
+            await self._store.take_turn(backoff_lock, self._token, max(0.0, state.retry_at - time.monotonic()))
 
-    async def _renew_turn(self, sweep: _Sweep) -> bool:
-        """Take or extend the turn. Return False if another relay has it, or this one has to end it."""
-        for target in sweep.targets:
-            if self._stopping or self.is_standby or not await self._store.take_turn(target, self._token, _TURN_SECONDS):
+    async def _renew_lock(self, sweep: _Sweep) -> bool:
+        """Take or extend the lock. Return False if another relay has it, or this one has to release it."""
+        for address_queue in sweep.address_queues:
+            if (
+                self._stopping
+                or self.is_standby
+                or not await self._store.take_turn(address_queue, self._token, _LOCK_SECONDS)
+            ):
                 return False
         return True
 
@@ -352,14 +361,16 @@ class HeldRowSender:
         """
         state = self._states[name_queue]
         waiting_keys = set[str]()
-        rows = await self._oldest_rows(sweep.targets, _MAX_SEARCHED_ROWS, self._passable(self._states) - {name_queue})
+        rows = await self._oldest_rows(
+            sweep.address_queues, _MAX_SEARCHED_ROWS, self._passable(self._states) - {name_queue}
+        )
         for row in rows[:_MAX_SEARCHED_ROWS]:
             if (
                 row.name_queue == name_queue
                 and row.id > max(state.oldest_id, state.searched_until_id)
                 and row.key not in waiting_keys
             ):
-                if not await self._renew_turn(sweep):
+                if not await self._renew_lock(sweep):
                     return
                 if any(isinstance(result, PublishError) for _, result in await self._send_and_remove([row])):
                     state.searched_until_id = row.id
@@ -368,14 +379,14 @@ class HeldRowSender:
                 waiting_keys.add(row.key)
         state.searched_until_id = 0
 
-    async def _send_and_remove(self, rows: Sequence[_HeldRow]) -> list[tuple[_HeldRow, SendResult]]:
+    async def _send_and_remove(self, rows: Sequence[_SetAsideRow]) -> list[tuple[_SetAsideRow, SendResult]]:
         """Send rows in one call, and remove those that were sent or became dead letters.
 
         Return the results of the rows that were tried. A row behind a failure of its key was not tried.
         """
         messages = await self._store.read([row.id for row in rows])
         rows = [row for row in rows if row.id in messages]  # another relay has sent the others
-        tried: list[tuple[_HeldRow, SendResult]] = []
+        tried: list[tuple[_SetAsideRow, SendResult]] = []
         failed_keys: set[str] = set()
         for row, result in zip(rows, await self._send([messages[row.id] for row in rows]), strict=True):
             if not (isinstance(result, PublishError) and row.key in failed_keys):
@@ -393,7 +404,7 @@ class HeldRowSender:
             self._counter.record_removal(row.queue, row.id)
         return tried
 
-    def _record_results(self, results: Sequence[tuple[_HeldRow, SendResult]], sweep: _Sweep) -> None:
+    def _record_results(self, results: Sequence[tuple[_SetAsideRow, SendResult]], sweep: _Sweep) -> None:
         for name_queue in {row.name_queue for row, result in results if result is None}:
             self._state_of(name_queue).record_success()
             self._nonempty.add(name_queue)
