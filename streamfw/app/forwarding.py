@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from streamfw.engine.assembly.built_app import Built
-from streamfw.engine.publishing.path import PublishPath
+from streamfw.engine.publishing.job_recording import PathOfName
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 
 
 async def forward_messages(
     build: Callable[[], Built],
-    path_of: Callable[[str], PublishPath],
+    path_of: Callable[[str], PathOfName],
     messages: Sequence[Outgoing],
     *,
     broker: str,

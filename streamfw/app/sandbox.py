@@ -29,7 +29,7 @@ import msgspec
 from streamfw.broker import Broker, Connection
 from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built_app import Built
-from streamfw.engine.publishing.path import PublishPath
+from streamfw.engine.publishing.job_recording import PathOfName
 from streamfw.errors import needs_test_app
 from streamfw.private.django import under_django_tests
 
@@ -51,7 +51,7 @@ class Sandbox(Protocol):
     def fake_brokers(self, app: object) -> Mapping[str, Broker]:
         """Return a broker in memory for each broker that `app` must not reach, by name."""
 
-    def path_for(self, app: object, broker: str, name: str, joins_transaction: bool) -> PublishPath | None:
+    def path_for(self, app: object, broker: str, name: str, joins_transaction: bool) -> PathOfName | None:
         """Return the path that a publish must take, or None if the app's own path is right.
 
         `joins_transaction` says that the publish is a part of the caller's transaction.

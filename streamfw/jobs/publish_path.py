@@ -1,8 +1,8 @@
 """The interface through which the jobs package publishes messages.
 
-The engine's publishing code calls `JobSender` to add job records, and `JobSender` in turn must publish. The engine lies
-in a higher layer, which this package may not import. So `JobPath` declares the part of the engine's `PublishPath` that
-jobs need. Its operations are declared as read-only properties that return a function.
+The engine lies in a higher layer, which this package may not import. So `JobPath` declares the part of the engine's
+`PublishPath` that jobs need. It adds no records: `JobRecordingPath` wraps it for that. Its operations are declared as
+read-only properties that return a function.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Adds the records of jobs when their messages are published, and cancels the jobs whose messages are replaced or
 removed.
 
-A *job* is a message whose state is kept as a *record* in a database, the *store*. The engine's publishing code calls
+A *job* is a message whose state is kept as a *record* in a database, the *store*. The engine's `JobRecordingPath` calls
 `JobSender` for every name that is listed in `Jobs`. A `JobPath` is the route to one broker. A `unit` (of work) is a
 transaction, and ``using=`` is the publish option by which a caller passes its own.
 
@@ -100,7 +100,20 @@ async def _must_replace(records: Records, message: Outgoing, placed: Placed) -> 
     return True
 
 
-async def cancel_discarded(store: Callable[[], Connection], message: Outgoing, placed: Placed) -> None:
+async def end_discarded(
+    sender: JobSender | None, outbox_store: Callable[[], Connection] | None, message: Outgoing, placed: Placed
+) -> None:
+    """End the job whose unique message the broker has discarded when a relay forwarded `message`, if there is one.
+
+    `sender` has the jobs of this app. `outbox_store` may have those of other apps that share the outbox.
+    """
+    if sender is not None and message.name in sender.names:
+        await sender.after_forward(message, placed)
+    elif outbox_store is not None and JOB_HEADER in message.headers:
+        await _cancel_discarded(outbox_store, message, placed)
+
+
+async def _cancel_discarded(store: Callable[[], Connection], message: Outgoing, placed: Placed) -> None:
     """Cancel the jobs whose unique messages the broker has discarded when a relay forwarded `message`.
 
     This also works in an app without `Jobs`.
@@ -345,8 +358,13 @@ class JobSender:
         except BrokerError as error:  # the publish has succeeded
             logger.warning("if %r was purged just now, job %s may stay waiting: %s", rows[0].name, rows[0].key, error)
 
-    async def send_unique(self, path: JobPath, message: Outgoing) -> None:
-        """Send a unique message and add its record. If the message replaces another, cancel the job of that one."""
+    async def send_unique(self, path: JobPath, given_id: object, message: Outgoing) -> None:
+        """Send a unique message and add its record. If the message replaces another, cancel the job of that one.
+
+        `given_id` is as for `check_id`.
+        """
+        if given_id is not None:
+            await self.check_id(path, message, given_id)
         unique = message.unique
         message.headers = message.headers.merged({JOB_HEADER: "1"})
         assert unique is not None
@@ -395,9 +413,9 @@ class JobSender:
         `message` again, as a replacement.
         """
         if placed.how != "kept" or placed.message_id == message.message_id:
-            await cancel_discarded(lambda: self.connection, message, placed)
+            await _cancel_discarded(lambda: self.connection, message, placed)
         elif not await _must_replace(self.ledger.records, message, placed):
-            # Unlike `cancel_discarded`, this lets the record expire after `keep`.
+            # Unlike `_cancel_discarded`, this lets the record expire after `keep`.
             await self._cancel_undeliverable(message.name, message.message_id)
 
     async def cancel_removed(

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from streamfw.app import App
 from streamfw.app.sandbox import Harness
 from streamfw.broker import Broker, Connection
-from streamfw.engine.publishing.path import PublishPath
+from streamfw.engine.publishing.job_recording import PathOfName
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outbox.outbox import Outbox
 
@@ -156,7 +156,7 @@ def _publishing_copy(app: App, name: str | None, replacements: Mapping[str, Host
 
 
 def _restore_bindings(
-    earlier_bindings: Iterable[tuple[Publisher[Any], PublishPath | None]], copy_paths: Container[PublishPath | None]
+    earlier_bindings: Iterable[tuple[Publisher[Any], PathOfName | None]], copy_paths: Container[PathOfName | None]
 ) -> None:
     """Give each publisher its earlier path back, unless another app has bound it since the copy did."""
     for publisher, earlier_path in earlier_bindings:
@@ -189,7 +189,7 @@ class _CopyRun:
         ]
         try:
             app_copy = host.make_copy(app)
-            copy_paths = app_copy.build().publish_paths.values()
+            copy_paths = app_copy.build().all_paths()
             _CALLING_COPY.set((self, app_copy))
             if not host.binds_publishers:
                 _restore_bindings(earlier_bindings, copy_paths)

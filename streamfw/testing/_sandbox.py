@@ -42,7 +42,7 @@ from streamfw.broker import Broker, UnitOfWork
 from streamfw.config.settings import Settings
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import CallerTransactions
-from streamfw.engine.publishing.path import PublishPath
+from streamfw.engine.publishing.job_recording import PathOfName
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import BrokerRefused
 from streamfw.jobs import Jobs
@@ -76,7 +76,7 @@ _REAL_OUTBOX_ERROR: Final = (
     "the relay of app {!r} leaves the messages in its real outbox while a test takes the app's publishes: do not start "
     "it in this test, or put it into a test app too"
 )
-_FindPath: TypeAlias = Callable[[], Coroutine[None, None, PublishPath]]
+_FindPath: TypeAlias = Callable[[], Coroutine[None, None, PathOfName]]
 
 
 def _is_replaced(app: App, named: ConfiguredBroker) -> bool:
@@ -95,7 +95,7 @@ def _is_in_test_app(app: App) -> bool:
 def _has_bound(app: App, publisher: Publisher[object]) -> bool:
     """Return whether `publisher` publishes on a path of the current build of `app`."""
     built = app._build_cache.built
-    return built is not None and publisher._publish_path in built.publish_paths.values()
+    return built is not None and publisher._publish_path in built.all_paths()
 
 
 class _SandboxBroker(FakeBroker):
@@ -353,7 +353,7 @@ class _Sandbox:
             if _is_replaced(app, named)
         }
 
-    def path_for(self, app: App, broker: str, name: str, joins_transaction: bool) -> PublishPath | None:
+    def path_for(self, app: App, broker: str, name: str, joins_transaction: bool) -> PathOfName | None:
         """Return the path that a publish to `name` must take, or None if the app's own path is right.
 
         `joins_transaction`: the publish is a part of the caller's transaction.
@@ -388,10 +388,10 @@ class _Sandbox:
         # Only the presence of a connection matters to `_publish_path`.
         options: PublishOptions | None = {"using": True} if joins_transaction else None
 
-        async def find_path() -> PublishPath:
+        async def find_path() -> PathOfName:
             return (app if host is None else await host.copy_of(app))._publish_path(broker, name, options)
 
-        return cast(PublishPath, _PublishPathProxy(loop, find_path, joins_transaction))
+        return cast(PathOfName, _PublishPathProxy(loop, find_path, joins_transaction))
 
     def relays_for_real(self, app: App) -> bool:
         """Return whether `app` relays a real outbox, and so must bypass the host that takes its publishes.
@@ -518,7 +518,7 @@ class _Sandbox:
                 return host if host.takes_publishes_of(app) else None
         return None
 
-    def path_of_publisher(self, publisher: Publisher[object], joins_transaction: bool) -> PublishPath | None:
+    def path_of_publisher(self, publisher: Publisher[object], joins_transaction: bool) -> PathOfName | None:
         """Like `path_for`, for a `Publisher`, which does not publish through its app."""
         if not SandboxState.host_count and not under_django_tests():
             return None

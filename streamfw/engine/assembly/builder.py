@@ -126,6 +126,7 @@ class AppBuilder:
             publishers=publisher_builder.publishers,
             sync_publishers=publisher_builder.sync_publishers,
             publish_paths=services.paths,
+            job_paths=services.job_paths,
             offload=services.offload,
             components=components,
             tables=services.tables,

@@ -15,6 +15,7 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import Codec
 from streamfw.component import Component, UsingSubscriber
 from streamfw.config.settings import Settings
+from streamfw.engine.publishing.job_recording import JobRecordingPath, PathOfName
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.replies import ReplyInbox
@@ -195,6 +196,7 @@ class Built(msgspec.Struct, kw_only=True):
     publishers: list[Publisher[Any]]
     sync_publishers: list[SyncPublisher[Any]]
     publish_paths: dict[str, PublishPath]
+    job_paths: dict[str, JobRecordingPath]  # by broker; empty without `Jobs`
     offload: Offload
     components: list[Component]
     tables: TableLocations
@@ -226,6 +228,10 @@ class Built(msgspec.Struct, kw_only=True):
     def handlers(self) -> list[Handler]:
         """Return the handlers of all subscribers."""
         return [handler for subscriber in self.declared() for handler in subscriber.handlers]
+
+    def all_paths(self) -> list[PathOfName]:
+        """Return the paths to which this build binds publishers."""
+        return [*self.publish_paths.values(), *self.job_paths.values()]
 
     def place_of(self, publisher: Publisher[Any]) -> tuple[str, str]:
         """Return the broker and the name to which a publisher publishes."""

@@ -14,8 +14,7 @@ from typing import TypeAlias
 
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX, PREFIX_SLICE
 from streamfw.errors import BrokerError, OutcomeUnknown, PublishError, Unavailable
-from streamfw.jobs.sender import JobSender
-from streamfw.message import DUE, JOB_HEADER, Outgoing, Placed, with_due
+from streamfw.message import DUE, Outgoing, Placed, with_due
 
 from .broadcasts import PublishedBroadcasts
 from .destination import Destination
@@ -25,16 +24,15 @@ from .unroutable import resolve_unroutable
 EndDiscarded: TypeAlias = Callable[[Outgoing, Placed], Awaitable[None]]
 """Cancels the job whose unique message the broker has discarded when a message was forwarded.
 
-See `JobSender.after_forward`.
+See `streamfw.jobs.sender.end_discarded`.
 """
 
 
 class Forwarder:
     """Forwards messages to one broker. It never waits for a broker that is unreachable.
 
-    When the broker discards a unique message in favour of another, the job of the discarded message must end. `jobs`
-    ends the jobs of this app, and `foreign_jobs` ends those of other apps that share the outbox. `count_results` is
-    called with the broker's results, for the metrics and for health.
+    When the broker discards a unique message in favour of another, the job of the discarded message must end.
+    `end_discarded` does that. `count_results` is called with the broker's results, for the metrics and for health.
     """
 
     def __init__(
@@ -42,16 +40,14 @@ class Forwarder:
         destination: Destination,
         targets: TargetChooser,
         count_results: Callable[[Sequence[PublishError | None]], None],
-        jobs: JobSender | None,
-        foreign_jobs: EndDiscarded | None,
+        end_discarded: EndDiscarded,
         broadcasts: PublishedBroadcasts,
     ) -> None:
         self._destination = destination
         self._target = AwaitedConnection(partial(targets.wait_for_connection, wait=False))
         self._count_results = count_results
         self._broadcasts = broadcasts
-        self._jobs = jobs
-        self._foreign_jobs = foreign_jobs
+        self._end_discarded = end_discarded
 
     async def forward(self, messages: Sequence[Outgoing], ordered: bool) -> list[PublishError | None]:
         """Publish messages, and return an error or None for each. See `App.forward`.
@@ -114,13 +110,10 @@ class Forwarder:
         if (unique := message.unique) is None or (placed := unique.placed) is None:
             return None
         try:
-            if self._jobs is not None and message.name in self._jobs.names:
-                await self._jobs.after_forward(message, placed)
-            elif self._foreign_jobs is not None and JOB_HEADER in message.headers:
-                await self._foreign_jobs(message, placed)
+            await self._end_discarded(message, placed)
         except BrokerError as failure:
             return OutcomeUnknown(f"its record: {failure}", name=message.name, message_id=message.message_id)
-        if unique.placed is placed:  # otherwise `after_forward` has cleared it
+        if unique.placed is placed:  # otherwise `end_discarded` has cleared it
             return None
         # The broker has kept the message of a cancelled job. This message is sent again, now to replace that one.
         # An empty result means that it was accepted.

@@ -1,20 +1,18 @@
 """The way of published messages from an app to one broker.
 
 A message is made by the `MessagePreparer`, passes the middleware in the `Transmitter`, and is handed to the
-transaction, outbox or connection that `TargetChooser` chooses. `PublishPath` joins these parts, and keeps the records
-of jobs in step with their messages.
+transaction, outbox or connection that `TargetChooser` chooses. `PublishPath` joins these parts.
 
-`App.publish` and each `Publisher` end up here. An app has one path per broker. A *job* is a message to a name in
-``Jobs(..)``, whose state is recorded in a database. A publish *escapes* if it is made inside a transaction but is no
-part of it, so that a rollback does not undo it. That gets a warning.
+`App.publish` and each `Publisher` end up here. An app has one path per broker, which `JobRecordingPath` wraps for the
+names of jobs. A publish *escapes* if it is made inside a transaction but is no part of it, so that a rollback does not
+undo it. That gets a warning.
 
 This code runs for each message, so it avoids function calls where a comparison will do.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import Any, Unpack
@@ -26,7 +24,6 @@ from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.health.reachability import Reachability
 from streamfw.errors import Duplicate, PublishError, Rejected, Unavailable, Unsupported
 from streamfw.errors.publishes import error_of_many
-from streamfw.jobs.sender import JobSender
 from streamfw.message import IfWaiting, Outgoing, Placed, Unique
 from streamfw.orm.escapes import may_escape
 from streamfw.unit_of_work import CURRENT_UNIT
@@ -58,7 +55,7 @@ class PublishPath:
       value is a handler's own transaction, which a publish joins anyway.
     - `needs_loop`: returns whether a publish with this value of ``using=`` needs an event loop.
     - `has_timeouts`: some subscriber of the app has a timeout.
-    - `jobs`: writes the records of the app's jobs. `foreign_jobs`: see `Forwarder`.
+    - `end_discarded`: see `Forwarder`.
 
     The broker's subscribers share the attribute `reachability`, which knows whether the broker can be reached.
     """
@@ -75,8 +72,7 @@ class PublishPath:
         caller_transaction: Callable[[object], UnitOfWork | None],
         needs_loop: Callable[[object], bool],
         has_timeouts: bool,
-        jobs: JobSender | None,
-        foreign_jobs: EndDiscarded | None,
+        end_discarded: EndDiscarded,
     ) -> None:
         self.destination = destination
         self.codec = codec
@@ -91,7 +87,6 @@ class PublishPath:
         self.transmitter = Transmitter(
             destination, targets, reachability, preparer.check, middleware, around, has_timeouts
         )
-        self._jobs = jobs
         self._escapes = EscapeChecks(destination, targets)
 
         # The parts' bound methods become attributes here, because a method that only delegates would cost a call.
@@ -101,20 +96,10 @@ class PublishPath:
         self.one_of_many = preparer.build_checked  # builds and checks one member of a set of jobs
         self.send = self.transmitter.send
         self.send_all = self.transmitter.send_all
-        requester = Requester(
-            preparer,
-            targets,
-            reachability,
-            self.send,
-            codec,
-            partial(inbox, destination.broker),
-            self._check_request_id,
-        )
+        requester = Requester(preparer, targets, reachability, self.send, codec, partial(inbox, destination.broker))
         self.request = requester.request
         self.reply = requester.reply
-        forwarder = Forwarder(
-            destination, targets, self.transmitter.count_results, jobs, foreign_jobs, preparer.broadcasts
-        )
+        forwarder = Forwarder(destination, targets, self.transmitter.count_results, end_discarded, preparer.broadcasts)
         self.forward = forwarder.forward
 
         self.broker = destination.broker
@@ -132,29 +117,18 @@ class PublishPath:
         """
         if type(name) is not str:  # saves a call
             name = name_text(name)  # such as a member of an enum
-        if allow_unroutable:
-            self._refuse_unroutable_job(name)
         using = options.pop("using") if "using" in options else None
         message = self.preparer.build_message(name, payload, options)
         message.allow_unroutable |= allow_unroutable
-        jobs = self._jobs if self._jobs is not None and name in self._jobs.names else None
         if using is not None:
             message.using = self.caller_transaction(using)
-            if jobs is not None:
-                # The transaction may store the record and the message in one statement.
-                jobs.offer_record(self, message)
             # With `using`, only a handler's publish can escape: the given connection may not be that of its
             # transaction.
             if CURRENT_UNIT.get(None) is not None:
                 self.note_publish(name, using, message.using, message)
         elif may_escape():  # a quick test whether the caller may be in a transaction
             self.note_publish(name, using, message.using, message)
-        if jobs is not None and "message_id" in options:
-            await jobs.check_id(self, message, options["message_id"])
-        started_at = 0.0 if jobs is None else time.monotonic()
         await self.send(message)
-        if jobs is not None:
-            await jobs.add_published(self, [message], started_at)
         return message.message_id
 
     async def publish_unique(
@@ -166,8 +140,12 @@ class PublishPath:
         window: float | timedelta,
         options: PublishOptions,
         allow_unroutable: bool = False,
+        send: NextPublish | None = None,
     ) -> Placed:
-        """Publish a message with a unique key, and return what has become of it. See `App.publish_unique`."""
+        """Publish a message with a unique key, and return what has become of it. See `App.publish_unique`.
+
+        `send` replaces the path's own.
+        """
         if type(name) is not str:  # saves a call
             name = name_text(name)
         if isinstance(name, str) and is_broadcast(name):
@@ -188,8 +166,6 @@ class PublishPath:
             if_waiting = "keep"
         if if_waiting not in ("keep", "replace", "reject") or not 0 <= window < 10**9:
             raise ValueError(f"if_waiting={if_waiting!r}, window={window!r}: keep, replace or reject, and seconds")
-        if allow_unroutable:
-            self._refuse_unroutable_job(name)
         using = options.pop("using", None)
         message = self.preparer.build_message(name, payload, options)
         message.using = None if using is None else self.caller_transaction(using)
@@ -199,11 +175,7 @@ class PublishPath:
         check_sizes(message)
         self.check(message)
         self.note_publish(name, using, message.using, message)
-        if self._jobs is not None and name in self._jobs.names:
-            await self._jobs.check_id(self, message, options.get("message_id"))
-            await self._jobs.send_unique(self, message)
-        else:
-            await self.send(message)
+        await (send or self.send)(message)
         if unique.placed is None:  # a publish middleware has stored the message, or has sent another in its place
             return Placed("new", message.message_id)
         if if_waiting == "reject" and unique.placed.how == "kept":
@@ -218,14 +190,16 @@ class PublishPath:
         key_of: Callable[[Any], str | int | UUID | None] | None,
         options: PublishOptions,
         allow_unroutable: bool = False,
+        send_all: Callable[[list[Outgoing]], Awaitable[Sequence[PublishError | None]]] | None = None,
     ) -> list[str]:
-        """Publish each payload, and return the message ids in order. See `Publisher.publish_many`."""
+        """Publish each payload, and return the message ids in order. See `Publisher.publish_many`.
+
+        `send_all` replaces the path's own.
+        """
         if type(name) is not str:  # saves a call
             name = name_text(name)
         if type(payloads) is not list:  # a list always passes the check, so the call is saved
             check_payloads("publish_many", name, payloads)
-        if allow_unroutable:
-            self._refuse_unroutable_job(name)
         using = options.pop("using", None)
         unit = None if using is None else self.caller_transaction(using)
 
@@ -247,7 +221,10 @@ class PublishPath:
                 errors[index] = error
         if checked:
             self.note_publish(name, using, unit, next(iter(checked.values())))
-            refusals = await self._send_many(name, list(checked.values()), options.get("message_id"))
+            try:
+                refusals = await (send_all or self.send_all)(list(checked.values()))
+            except PublishError as error:  # such as an outage that is known before the send
+                refusals = [error] * len(checked)
             errors |= {index: refusal for index, refusal in zip(checked, refusals, strict=True) if refusal is not None}
 
         if errors:
@@ -279,38 +256,6 @@ class PublishPath:
         not_sent = Unavailable("it was not sent, because another payload of the call cannot be encoded", name=name)
         raise error_of_many(list(errors.values()), [errors.get(index, not_sent) for index in range(count)])
 
-    async def _send_many(self, name: str, messages: list[Outgoing], given_id: object) -> Sequence[PublishError | None]:
-        """Send checked messages, and add the records of those that are jobs. Return an error or None for each.
-
-        `given_id` is the ``message_id=`` of a single message.
-        """
-        jobs = self._jobs if self._jobs is not None and name in self._jobs.names else None
-        try:
-            if jobs is not None:
-                await jobs.check_id(self, messages[0], given_id)
-            started_at = time.monotonic()
-            errors = await self.send_all(messages)
-        except PublishError as error:  # such as an outage that is known before the send
-            return [error] * len(messages)
-        if jobs is None:
-            return errors
-
-        accepted = [message for message, refusal in zip(messages, errors, strict=True) if refusal is None]
-        try:
-            if accepted:
-                await jobs.add_published(self, accepted, started_at)
-        except PublishError as error:
-            return [refusal or error for refusal in errors]
-        return errors
-
-    async def _check_request_id(self, message: Outgoing, given_id: object) -> None:
-        if self._jobs is not None and message.name in self._jobs.names:
-            await self._jobs.check_id(self, message, given_id)
-
-    def _refuse_unroutable_job(self, name: str) -> None:
-        if self._jobs is not None and name in self._jobs.names:
-            raise ValueError(f"allow_unroutable=True: {name!r} is listed in Jobs, and a discarded job never ends")
-
     async def cancel_or_reschedule(
         self,
         name: str,
@@ -319,7 +264,7 @@ class PublishPath:
         unique_key: str | int | UUID | None,
         using: object = None,
     ) -> bool:
-        """Give a waiting message a new `delay`, or cancel it and its job if `delay` is None. See `App.cancel`."""
+        """Give a waiting message a new `delay`, or cancel it if `delay` is None. See `App.cancel`."""
         name = name_text(name)
         if message_id is not None:
             message_id = text_of_id("message_id", message_id)
@@ -333,9 +278,4 @@ class PublishPath:
             unit = self.caller_transaction(using) or self._targets.handler_unit()
             if unit is None:
                 raise Unsupported(f"using=: the messages of {self.broker!r} wait outside of the handler's database")
-        was_found = await cancel_or_reschedule(
-            self.destination, self._targets, name, delay, message_id, unique_key, unit
-        )
-        if was_found and delay is None and self._jobs is not None and name in self._jobs.names:
-            await self._jobs.cancel_removed(self, name, message_id, unique_key, using)
-        return was_found
+        return await cancel_or_reschedule(self.destination, self._targets, name, delay, message_id, unique_key, unit)

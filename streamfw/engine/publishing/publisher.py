@@ -22,7 +22,7 @@ from streamfw.vocabulary.handler_queue import HandlerQueue
 from streamfw.vocabulary.handler_types import AnyHandler, BatchHandlerOf, HandlerOf, RawHandler
 from streamfw.vocabulary.publish_options import PublishOptions
 
-from .path import PublishPath
+from .job_recording import PathOfName
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -55,7 +55,7 @@ class Publisher[T]:
     """
 
     # Set under tests. It takes a publisher and whether the call has ``using=``, and may return a test app's path.
-    _path_in_tests: ClassVar[Callable[[Publisher[Any], bool], PublishPath | None] | None] = None
+    _path_in_tests: ClassVar[Callable[[Publisher[Any], bool], PathOfName | None] | None] = None
 
     # `typing` sets ``__orig_class__`` on the result of ``Publisher[T](..)``, so it needs a slot.
     __slots__ = (
@@ -110,7 +110,7 @@ class Publisher[T]:
         self._states_broker = broker is not None  # it decides if two databases have the table
         self.requests = requests
         self.allow_unroutable = allow_unroutable
-        self._publish_path: PublishPath | None = None
+        self._publish_path: PathOfName | None = None
 
     @property
     def _payload_type(self) -> object:
@@ -124,11 +124,11 @@ class Publisher[T]:
         self.table = queue.source if isinstance(queue.source, QueueTable) else None
         self._states_broker = queue.states_broker
 
-    def bind(self, path: PublishPath) -> None:
+    def bind(self, path: PathOfName) -> None:
         """Set the path on which this publisher publishes. The app does that at build."""
         self._publish_path = path
 
-    def _bound_path(self, options: PublishOptions | None = None) -> PublishPath:
+    def _bound_path(self, options: PublishOptions | None = None) -> PathOfName:
         """Return the path that takes this publisher's messages. Raises `NotRunning` if it belongs to no app."""
         if Publisher._path_in_tests is not None:
             joins_transaction = options is not None and options.get("using") is not None

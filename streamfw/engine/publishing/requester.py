@@ -30,10 +30,7 @@ from .targets import TargetChooser
 
 
 class Requester:
-    """Publishes the requests and replies of one broker. `inbox` returns the broker's inbox while the app runs.
-
-    `check_id` takes a request and its ``message_id=``, and raises `Duplicate` if that id is used up.
-    """
+    """Publishes the requests and replies of one broker. `inbox` returns the broker's inbox while the app runs."""
 
     def __init__(
         self,
@@ -43,9 +40,7 @@ class Requester:
         send: NextPublish,
         codec: Codec,
         inbox: Callable[[], ReplyInbox],
-        check_id: Callable[[Outgoing, object], Awaitable[None]],
     ) -> None:
-        self._check_id = check_id
         self._preparer = preparer
         self._targets = targets
         self._reachability = reachability
@@ -55,10 +50,20 @@ class Requester:
         self._decoders: dict[object, Callable[[bytes], Any]] = {}  # by the type of the reply
 
     async def request(
-        self, name: str, payload: object, reply: object, timeout: float, **options: Unpack[PublishOptions]
+        self,
+        name: str,
+        payload: object,
+        reply: object,
+        timeout: float,
+        check_id: Callable[[Outgoing, object], Awaitable[None]] | None = None,
+        /,
+        **options: Unpack[PublishOptions],
     ) -> object:
         """Publish, and wait at most `timeout` seconds for the reply. Raises `ReplyTimeout`, `PublishError`,
-        `Unsupported`, or `DecodeError` if the reply has another type than `reply`."""
+        `Unsupported`, or `DecodeError` if the reply has another type than `reply`.
+
+        `check_id` takes the request and its ``message_id=``, and raises `Duplicate` if that id is used up.
+        """
         if type(name) is not str:  # saves a call
             name = name_text(name)
         if type(timeout) not in (int, float) and not hasattr(timeout, "__float__"):
@@ -82,8 +87,8 @@ class Requester:
             and has_passed_on_correlation_id(message.headers)
         ):
             message.headers = message.headers.merged({CORRELATION_ID: new_message_id()})
-        if "message_id" in options:
-            await self._check_id(message, options["message_id"])
+        if check_id is not None and "message_id" in options:
+            await check_id(message, options["message_id"])
         try:
             response = await self._get_inbox().request(self._send, message, timeout, f"the request to {name!r}")
         except ReplyTimeout as timeout_error:

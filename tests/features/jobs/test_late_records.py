@@ -112,6 +112,6 @@ async def test_a_removed_message_without_a_record_can_be_published_again(shop, m
         patch.setattr(JobSender, "add_published", no_record)
         await shop.remove_during(shop.app.publish("q", 1, message_id="id"), purge)
     a_minute_later = SimpleNamespace(monotonic=lambda: time.monotonic() + 60)
-    monkeypatch.setattr("streamfw.engine.publishing.path.time", a_minute_later)
+    monkeypatch.setattr("streamfw.engine.publishing.job_recording.time", a_minute_later)
     await shop.app.publish("q", 2, message_id="id")
     assert await shop.has_state("id", "waiting")

@@ -23,11 +23,12 @@ from streamfw.engine.assembly.parameters.transaction_hints import class_of
 from streamfw.engine.assembly.selection import short_name
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.engine.publishing.forwarding import EndDiscarded
+from streamfw.engine.publishing.job_recording import JobRecordingPath
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.jobs import Finished, Jobs
 from streamfw.jobs.keeper import JobMonitor
 from streamfw.jobs.recorder import job_name
-from streamfw.jobs.sender import JobSender, cancel_discarded
+from streamfw.jobs.sender import JobSender, end_discarded
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.handler_queue import QueueOfPublish
 from streamfw.vocabulary.schedule import Schedule
@@ -62,16 +63,15 @@ class JobSetup:
         broker_of: Callable[[str, str], str],
         queue_of: QueueOfPublish,
     ) -> None:
-        # By broker: a function that cancels the job of a message that the relay discards. It is for the messages of
-        # other apps that share the outbox, so it is needed even without `Jobs`. See `Forwarder`.
-        self.foreign_jobs: dict[str, EndDiscarded] = {}
+        # By broker: the store of its outbox, if that can have the jobs of other apps. It is needed even without `Jobs`.
+        self._outbox_stores: dict[str, Callable[[], Connection]] = {}
         for name in brokers:
             if (
                 (broker_outbox := outbox.outbox_for(name))
                 and broker_outbox.store in brokers
                 and brokers[broker_outbox.store].offers(JobStore)
             ):
-                self.foreign_jobs[name] = partial(cancel_discarded, partial(connection, broker_outbox.store))
+                self._outbox_stores[name] = partial(connection, broker_outbox.store)
         self._jobs_components = [component for component in components if isinstance(component, Jobs)]
         self._app_name = app_name
         self.keeper: JobMonitor | None = None
@@ -98,6 +98,17 @@ class JobSetup:
             JobSender(jobs.store, twin, keep_seconds, names, paths, atomic_brokers, broker_of, queue_of, jobs.detailed)
         )
         jobs.attach(self.keeper)
+
+    def discarded_job_ender(self, broker: str) -> EndDiscarded:
+        """Return the function that ends a job whose message `broker` discards when a relay forwards it."""
+        sender = None if self.keeper is None else self.keeper.sender
+        return partial(end_discarded, sender, self._outbox_stores.get(broker))
+
+    def wrap_paths(self, paths: Mapping[str, PublishPath]) -> dict[str, JobRecordingPath]:
+        """Return the path for jobs on each broker, or nothing if the app has no jobs."""
+        if self.keeper is None:
+            return {}
+        return {broker: JobRecordingPath(path, self.keeper.sender) for broker, path in paths.items()}
 
     def _job_name(self, declaration: Declaration) -> str:
         return job_name(declaration.name, declaration.source, self._jobs.names)

@@ -78,7 +78,11 @@ class PublisherBuilder:
         """
         for publisher in self.publishers:
             broker = self._services.tables.broker_of(publisher.broker, publisher.name)
-            publisher.bind(self._services.paths[broker])
+            job_path = self._services.job_paths.get(broker)
+            if job_path is not None and publisher.name in job_path.names:
+                publisher.bind(job_path)
+            else:
+                publisher.bind(self._services.paths[broker])
 
     def _add(self, publisher: Publisher[Any], where: str, *, states_broker: bool) -> None:
         """Check a publisher against its broker, register its table, and keep it. `where` names it in mistakes."""

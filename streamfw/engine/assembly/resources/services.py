@@ -19,6 +19,7 @@ from streamfw.engine.assembly.enum_names import with_plain_names
 from streamfw.engine.assembly.findings import Findings
 from streamfw.engine.assembly.selection import SubscriberSelection
 from streamfw.engine.assembly.tables.table_locations import TableLocations
+from streamfw.engine.publishing.job_recording import JobRecordingPath
 from streamfw.engine.publishing.loop_need import LoopNeed
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.runtime.offload.dispatch import Offload
@@ -42,7 +43,7 @@ class Services(msgspec.Struct, frozen=True, kw_only=True):
     - `declared`: all subscribers, each on the broker where it will run. They include the outbox's relays.
     - `running`: those of `declared` that run in this process.
     - `relays`: the handlers of the outbox's relays.
-    - `paths`: the publish path of each broker.
+    - `paths`: the publish path of each broker. `job_paths`: their wrappers for jobs, if the app has any.
     - `member`: a readable name for this process; see `Subscription.member`.
     """
 
@@ -52,6 +53,7 @@ class Services(msgspec.Struct, frozen=True, kw_only=True):
     relays: Sequence[object]
     brokers: dict[str, Broker]
     paths: dict[str, PublishPath]
+    job_paths: dict[str, JobRecordingPath]
     store: StoreSetup
     tables: TableLocations
     outbox: OutboxSetup
@@ -107,7 +109,7 @@ def make_services(
     selected = selection.running_here(placed, always=relay_handlers if store.name is not None else ())
     running = [declaration for declaration in selected if declaration.handler not in outbox.handlers_without_url]
 
-    # Jobs are sent through the paths, and the paths record jobs. So the jobs get the dictionary before it is filled.
+    # Jobs are sent through the paths, and the paths end discarded jobs. So jobs get the dictionary before it is full.
     paths: dict[str, PublishPath] = {}
     jobs = JobSetup(
         app.components, settings.name, brokers, paths, store, outbox, app.connection, tables.broker_of, app.queue_of
@@ -125,8 +127,7 @@ def make_services(
             caller_transaction=outbox.caller_transaction_finder(name),
             needs_loop=LoopNeed(brokers.values(), has_middleware=bool(middleware)),
             has_timeouts=has_timeouts,
-            jobs=None if jobs.keeper is None else jobs.keeper.sender,
-            foreign_jobs=jobs.foreign_jobs.get(name),
+            end_discarded=jobs.discarded_job_ender(name),
         )
     return Services(
         app=app,
@@ -135,6 +136,7 @@ def make_services(
         relays=relay_handlers,
         brokers=brokers,
         paths=paths,
+        job_paths=jobs.wrap_paths(paths),
         store=store,
         tables=tables,
         outbox=outbox,
