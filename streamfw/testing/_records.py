@@ -272,8 +272,7 @@ class PublishRecorder:
     - `on_sending`: called with each message before it is sent, because it may be handled before its publisher gets the
       reply.
     - `on_refused`: called with each message that was not accepted.
-    - `dead_letter_targets`: brokers and names to which the runtime itself publishes dead letters. These are not
-      recorded.
+    - `dead_letter_names`: brokers and names to which the runtime itself publishes dead letters. These are not recorded.
     - `brokers`: the names of the app's brokers.
 
     A method is patched by storing a wrapper in the object's ``vars()``, where it hides the method of the class.
@@ -283,7 +282,7 @@ class PublishRecorder:
         self,
         on_sending: Callable[[str, Outgoing], None],
         on_refused: Callable[[str, Outgoing], None],
-        dead_letter_targets: set[tuple[str, str | None]],
+        dead_letter_names: set[tuple[str, str | None]],
         brokers: Iterable[str],
     ) -> None:
         self.messages: list[SentMessage] = []  # the accepted messages, in order
@@ -294,7 +293,7 @@ class PublishRecorder:
         self._outbox_queues = {queue_of(broker) for broker in brokers}
         self._on_sending = on_sending
         self._on_refused = on_refused
-        self._dead_letter_targets = dead_letter_targets
+        self._dead_letter_names = dead_letter_names
 
     def watch(self, broker: str, connection: Connection) -> None:
         """Record everything published on `connection` from now on."""
@@ -440,7 +439,7 @@ class PublishRecorder:
         if not was_accepted:
             self._on_refused(broker, message)
         # `ORIGIN_GROUP` is a header of dead letters.
-        elif (broker, message.name) not in self._dead_letter_targets or message.headers.raw(ORIGIN_GROUP) is None:
+        elif (broker, message.name) not in self._dead_letter_names or message.headers.raw(ORIGIN_GROUP) is None:
             self.record(broker, message)
 
     def record(self, broker: str, message: Outgoing) -> None:

@@ -220,9 +220,9 @@ class TestApp(Observations):
         # The table routes, by broker. A route sends the messages of a name to a table of the user's.
         self._routes = {name: path.routes for name, path in built.publish_paths.items() if path.routes}
         self._expected = ExpectedMessages(self._recorders)  # what live brokers have yet to deliver
-        dead_letter_targets: set[tuple[str, str | None]] = set()  # the (broker, name) of each subscriber's dead letters
+        dead_letter_names: set[tuple[str, str | None]] = set()  # the (broker, name) of each subscriber's dead letters
         # Records all publishes.
-        self._publishes = PublishRecorder(self._on_sending, self._on_refused, dead_letter_targets, built.brokers)
+        self._publishes = PublishRecorder(self._on_sending, self._on_refused, dead_letter_names, built.brokers)
         # Waits until no work is left.
         self._work = WorkTracker(
             self._recorders, self._publishes, self._describe_ready, self._require_running, self._clock
@@ -231,7 +231,7 @@ class TestApp(Observations):
         def add_recorder(subscriber: BuiltSubscriber) -> None:
             recorder = SubscriberRecorder(subscriber, self._on_error, self._on_outcome)
             subscriber.make_plan = self._with_recording(recorder, subscriber.make_plan)
-            dead_letter_targets.add((subscriber.broker, subscriber.subscription.dead_letter))
+            dead_letter_names.add((subscriber.broker, subscriber.subscription.dead_letter))
             self._recorders.append(recorder)
             if self._live:
                 self._expected.add(recorder, self._publishes.arrived())

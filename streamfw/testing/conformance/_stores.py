@@ -108,10 +108,10 @@ class ContractsConformance(StoreKit):
     async def test_members_share_a_rate(self, broker: Broker, connected_store: Connection, name: str) -> None:
         await skip_without_contract(broker, connected_store, RateStore, "rates")
         rates = await RateStore.of(connected_store).rates()
-        # Three members each want 3 of the 5 starts that the rate allows. `counts` and `seconds` would report earlier
+        # Three users each want 3 of the 5 starts that the rate allows. `counts` and `seconds` would report earlier
         # starts.
         claim = RateClaim(name=name, room=5, wanted=3, lasts=3600, counts=[], seconds=[])
-        assert [(await rates.reserve(name, member, [claim]))[0].count for member in "abc"] == [3, 2, 0]
+        assert [(await rates.reserve(name, user, [claim]))[0].count for user in "abc"] == [3, 2, 0]
 
     async def test_a_claim_ends_with_its_lease_or_its_owner(
         self, broker: Broker, connected_store: Connection, name: str
@@ -236,12 +236,12 @@ class ContractsConformance(StoreKit):
         await skip_without_contract(broker, connected_store, RelayStore, "relays")
         registry = RelayStore.of(connected_store).relays()
         await registry.announce(name, KnownRelay("shop", "memory://shop"), 3600)
-        if (held := registry.held()) is None:
+        if (set_aside := registry.held()) is None:
             pytest.skip("the broker has no held rows")
-        assert await held.take_turn(name, 1, 3600)
-        assert await held.take_turn(f"{name}.other", 3, 3600)
+        assert await set_aside.take_turn(name, 1, 3600)
+        assert await set_aside.take_turn(f"{name}.other", 3, 3600)
         await asyncio.sleep(self.quiet)
-        assert not await held.take_turn(name, 3, 0), "only its owner ends a turn"
-        assert not await held.take_turn(name, 3, 3600)
-        assert await held.take_turn(name, 1, 0)
-        assert await held.take_turn(name, 3, 3600)
+        assert not await set_aside.take_turn(name, 3, 0), "only its owner ends a turn"
+        assert not await set_aside.take_turn(name, 3, 3600)
+        assert await set_aside.take_turn(name, 1, 0)
+        assert await set_aside.take_turn(name, 3, 3600)
