@@ -91,8 +91,8 @@ class RawDelivery(Protocol):
     """A message as it arrived. Except for `tag`, `body` and `redelivered`, attributes may be decoded at each access,
     so read them once.
 
-    `routing_key`, `exchange` and `properties` raise `ValueError` if the sender's data is malformed. Then only this
-    message is bad, not the channel.
+    If the sender's data is malformed, `routing_key` and `exchange` are empty, and `properties` raises `ValueError`.
+    Then only this message is bad, not the channel.
     """
 
     __slots__ = ("body",)
