@@ -16,6 +16,7 @@ import msgspec
 from streamfw.broker import Position, Route, Subscription
 from streamfw.brokerkit.patterns import is_unasked_copy
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX
+from streamfw.contracts.source_facts import SourceFacts
 from streamfw.message import ON_DEAD_LETTER
 
 from .settings import is_legal_name
@@ -80,6 +81,10 @@ class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True):
                 "one partition, which the group has given us"
             )
         return mistakes
+
+    def _facts(self) -> SourceFacts:
+        """See `StatesFacts`."""
+        return SourceFacts(pattern=self.pattern, partitions=self.partitions, needs_plain_name=self.pattern is None)
 
     def _why_not_published_to(self) -> str | None:
         """See `IndirectSource`."""

@@ -15,6 +15,7 @@ from typing import Final
 
 from streamfw.broker import REPLY_PREFIX, Route, Subscription
 from streamfw.brokerkit import Headers, is_unasked_copy, unwrap_enum_fields
+from streamfw.contracts.source_facts import SourceFacts
 from streamfw.message import ORIGIN
 
 INBOX_PREFIXES: Final = (REPLY_PREFIX, "_INBOX.", "streamfw.broadcast.")
@@ -43,7 +44,6 @@ class NatsConsumer:
     _: KW_ONLY
     stream: str
     durable: str
-    keeps_names = True  # tells `TestApp` that a message has its subject as its name
 
     def __post_init__(self) -> None:
         unwrap_enum_fields(self, "subject", "stream", "durable")
@@ -52,6 +52,10 @@ class NatsConsumer:
     def name(self) -> str:
         """The subject, or `durable` if the subject has wildcards. Dead letters go to this name with ``.dead``."""
         return self.durable if _WILDCARD.search(self.subject) else self.subject
+
+    def _facts(self) -> SourceFacts:
+        """See `StatesFacts`."""
+        return SourceFacts(subject=self.subject)
 
     def _why_not_published_to(self) -> str | None:
         """See `IndirectSource`."""

@@ -1,10 +1,7 @@
 """The parts of an AsyncAPI document that depend on the broker: servers, and bindings of channels and operations.
 
-The core imports no broker's package, so source objects are read by their attributes. Only the attributes named here are
-read, because others may hold a secret: a store's URL, a query, or the arguments of a binding.
-
 In AsyncAPI, a *binding* is an object with the protocol-specific details of a channel or an operation. That is not the
-binding of a RabbitMQ queue to an exchange, which `bindings_of` returns. A *source object* is a broker's own description
+binding of a RabbitMQ queue to an exchange. A *source object* is a broker's own description
 of what to subscribe to, such as a `Topic`, which a subscriber may have instead of a plain name.
 """
 
@@ -16,8 +13,8 @@ from typing import Final
 from streamfw.broker import Broker
 from streamfw.brokerkit.shared.options import Shared
 from streamfw.contracts.broadcasts import is_broadcast
+from streamfw.contracts.source_facts import facts_of
 from streamfw.engine.assembly.built_app import BuiltSubscriber
-from streamfw.engine.assembly.checks.bindings import bindings_of
 
 from .schemas import Json
 
@@ -55,7 +52,8 @@ def channel_bindings(broker: Broker, name: str, subscribers: Sequence[BuiltSubsc
     if _scheme_of(broker) != "amqp":
         return {}
     # On RabbitMQ, the name is an exchange if some subscriber's queue is bound to an exchange of that name.
-    for exchange in (binding.exchange for subscriber in subscribers for binding in bindings_of(source_of(subscriber))):
+    sources = [source_of(subscriber) for subscriber in subscribers]
+    for exchange in (binding.exchange for source in sources for binding in facts_of(source).bindings()):
         if exchange.name == name:  # a publisher prefers the exchange to a queue of the same name
             type_field = {"type": exchange.type} if exchange.type in _EXCHANGE_TYPES else {}
             exchange_fields = {
@@ -71,12 +69,9 @@ def channel_bindings(broker: Broker, name: str, subscribers: Sequence[BuiltSubsc
         if isinstance(source, str):
             exchange_fields = {"name": name, "type": "fanout", "durable": True, "autoDelete": False}
             return {"amqp": {"is": "routingKey", "exchange": exchange_fields, **_AMQP_VERSION}}
-        queue = {
-            "name": name,
-            "durable": getattr(source, "durable", True),
-            "exclusive": getattr(source, "exclusive", False),
-            "autoDelete": getattr(source, "auto_delete", False),
-        }
+        queue = {"name": name, "durable": True, "exclusive": False, "autoDelete": False}
+        if (stated := facts_of(source).amqp_queue) is not None:
+            queue |= {"durable": stated.durable, "exclusive": stated.exclusive, "autoDelete": stated.auto_delete}
         return {"amqp": {"is": "queue", "queue": queue, **_AMQP_VERSION}}
     return {}  # only the server knows whether it is an exchange or a queue
 
@@ -85,6 +80,7 @@ def receive_bindings(broker: Broker, subscriber: BuiltSubscriber) -> Json:
     """Return the bindings and extensions of a subscriber's operation."""
     subscription = subscriber.subscription
     source = source_of(subscriber)
+    facts = facts_of(source)
     is_shared = isinstance(subscriber.declaration.source, Shared)
     if is_broadcast(subscription.name):
         return {"x-streamfw-source": {"type": "Broadcast"}}
@@ -95,10 +91,10 @@ def receive_bindings(broker: Broker, subscriber: BuiltSubscriber) -> Json:
     elif _scheme_of(broker) == "amqp":
         fields["bindings"] = {"amqp": {"ack": True, **_AMQP_VERSION}}
         fields["x-streamfw-queue"] = broker.queue_of(subscription) if isinstance(source, str) else subscription.name
-        if routes := bindings_of(source):
+        if routes := facts.bindings():
             fields["x-streamfw-routes"] = [{"exchange": route.exchange.name, "key": route.key} for route in routes]
     if not isinstance(source, str):
-        attributes = {name: getattr(source, name, None) for name in ("table", "operations", "partitions")}
+        attributes = {"table": facts.table, "operations": facts.operations, "partitions": facts.partitions}
         details = {
             name: value if isinstance(value, str) else list(value) for name, value in attributes.items() if value
         }

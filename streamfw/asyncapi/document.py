@@ -23,6 +23,7 @@ from streamfw.app import App
 from streamfw.codec import Codec
 from streamfw.codec.type_hints import union_members, without_none
 from streamfw.contracts.broadcasts import is_broadcast
+from streamfw.contracts.source_facts import facts_of
 from streamfw.debezium import DebeziumEnvelope
 from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.engine.assembly.calls.signature import return_types
@@ -123,11 +124,11 @@ class _DocumentBuilder:
     def _add_receive_operation(self, subscriber: BuiltSubscriber, declaration: Declaration, compiled: Compiled) -> None:
         """Add the operation of one handler: a plain subscriber, or one case of a switch."""
         subscription = subscriber.subscription
-        source = bindings.source_of(subscriber)
-        channel = self._channel_key(subscriber.broker, subscription.name, getattr(source, "pattern", None))
-        undecoded = Any if _has_row_messages(source) else bytes  # a handler with only a `Message` takes every body
+        facts = facts_of(bindings.source_of(subscriber))
+        channel = self._channel_key(subscriber.broker, subscription.name, facts.pattern)
+        undecoded = Any if facts.has_row_messages else bytes  # a handler with only a `Message` takes every body
         body = undecoded if compiled.body in (None, Message) else compiled.body
-        codec = None if _has_row_messages(source) else declaration.codec or self._codec(subscriber.broker)
+        codec = None if facts.has_row_messages else declaration.codec or self._codec(subscriber.broker)
         message = self._describe_message(body, codec, declaration.where, sent=False)
         if headers := [*_header_parameters(declaration.handler), *_header_of_case(declaration)]:
             message["headers"] = {
@@ -219,7 +220,7 @@ class _DocumentBuilder:
         channel = self._channel_key(broker, name)
         where = f"the publisher of {name!r}"
         routes = self._built.publish_paths[broker].routes
-        codec = None if routes and _has_row_messages(routes.table_of(name)) else self._codec(broker)
+        codec = None if routes and facts_of(routes.table_of(name)).has_row_messages else self._codec(broker)
         operation = {
             "action": "send",
             **self._attach_messages(
@@ -307,12 +308,6 @@ class _DocumentBuilder:
 def _payload_type_of(publisher: object) -> object:
     """Return ``T`` of a ``Publisher[T](..)``, or None."""
     return next(iter(get_args(getattr(publisher, "__orig_class__", None))), None)
-
-
-def _has_row_messages(source: object) -> bool:
-    """Return whether the messages of a source are rows of a table, or their changes."""
-    # With a payload column, the body is encoded.
-    return hasattr(source, "table") and getattr(source, "payload", None) is None
 
 
 def _sorted_handlers(subscriber: BuiltSubscriber) -> list[Handler]:

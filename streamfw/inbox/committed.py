@@ -123,9 +123,16 @@ class _OriginalMessage(Delivery, gc=False, kw_only=True):
     routing_key: str
     route_before_detour: tuple[str, str] | None
 
+    def _published_route(self) -> tuple[str, str]:
+        return self.exchange, self.routing_key
+
+    def _route_before_detour(self) -> tuple[str, str] | None:
+        return self.route_before_detour
+
 
 def _original_of(dead_letter: Delivery) -> _OriginalMessage:
     headers = dead_letter.headers
+    exchange, routing_key = dead_letter._published_route()
     return _OriginalMessage(
         name=headers.get(ORIGIN, dead_letter.name),
         body=dead_letter.body,
@@ -134,7 +141,7 @@ def _original_of(dead_letter: Delivery) -> _OriginalMessage:
         raw_headers=headers,
         timestamp=float(headers.get(ORIGIN_TIME, "0")),
         timed_id=ORIGIN_TIME in headers,
-        exchange=getattr(dead_letter, "exchange", ""),
-        routing_key=getattr(dead_letter, "routing_key", ""),
-        route_before_detour=getattr(dead_letter, "route_before_detour", None),
+        exchange=exchange,
+        routing_key=routing_key,
+        route_before_detour=dead_letter._route_before_detour(),
     )

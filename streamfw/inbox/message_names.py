@@ -6,8 +6,6 @@ must never change.
 
 Retries and requeued dead letters keep their name. So does a message that makes a *detour*: a retry loop through the
 dead letter exchange of a RabbitMQ queue, from which it returns under another route.
-
-This package does not import the back ends. So it recognizes their source objects and messages by their attributes.
 """
 
 from __future__ import annotations
@@ -15,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from streamfw.broker import Routed, Subscription
+from streamfw.contracts.source_facts import facts_of
 from streamfw.message import ORIGIN, Message
 
 
@@ -29,12 +28,12 @@ def name_finder(subscription: Subscription) -> Callable[[Message], str | None] |
     source = subscription.source
     if not isinstance(source, Routed):  # Only a `Routed` source can get messages under other names.
         return None
-    has_routing_keys = hasattr(source, "bind")  # a queue or stream of RabbitMQ
-    has_rules = any(getattr(source, option, None) for option in ("pattern", "exchange", "bind"))
+    facts = facts_of(source)
+    has_routing_keys = facts.amqp_queue is not None
+    has_rules = bool(facts.pattern) or facts.has_bindings
 
     def name_of(message: Message) -> str | None:
-        route = getattr(message, "route_before_detour", None)
-        exchange, routing_key = route or (getattr(message, "exchange", ""), getattr(message, "routing_key", ""))
+        exchange, routing_key = message._route_before_detour() or message._published_route()
         if exchange and has_routing_keys:
             return f"{exchange}\0{routing_key}"
         name: str = exchange or message.name  # `TestApp` also puts a topic or subject into `exchange`
@@ -61,22 +60,8 @@ def reads_several_names(subscription: Subscription) -> bool:
     source = subscription.source
     if not isinstance(source, Routed):
         return False
-    if hasattr(source, "bind"):
-        return _has_several_routes(source)
-    # A subject of NATS that differs from the subscription's name counts as a wildcard.
-    has_wildcard = getattr(source, "subject", subscription.name) != subscription.name
-    return has_wildcard or getattr(source, "pattern", None) is not None
-
-
-def _has_several_routes(source: object) -> bool:
-    """Return whether the bindings of a RabbitMQ queue can bring messages by more than one route."""
-    queue = getattr(source, "queue", lambda: source)()  # a stream has its bindings in a queue
-    # A source without the method `bindings` has none: `list()` is empty.
-    match getattr(queue, "bindings", list)():
-        case []:
-            # Others declare this queue, and may have bound it.
-            return getattr(queue, "declare", None) in ("passive", "off")
-        case [binding]:
-            return binding.exchange.type in ("fanout", "headers") or not {"*", "#"}.isdisjoint(binding.key.split("."))
-        case _:
-            return True
+    facts = facts_of(source)
+    if facts.amqp_queue is not None:
+        return facts.amqp_queue._has_several_routes()
+    has_wildcard = facts.subject not in (None, subscription.name)  # a subject without one is the subscription's name
+    return has_wildcard or facts.pattern is not None

@@ -354,6 +354,14 @@ class Message(msgspec.Struct, gc=False, kw_only=True):
         """The encoding of the body, if the publisher set it."""
         return self.headers.get(CONTENT_TYPE)
 
+    def _published_route(self) -> tuple[str, str]:
+        """Return the exchange and the routing key that it was published with. Both are empty on a broker without."""
+        return "", ""
+
+    def _route_before_detour(self) -> tuple[str, str] | None:
+        """Return its first exchange and routing key, if it has left its queue and returned by another route."""
+        return None
+
     if not TYPE_CHECKING:  # The messages of other frameworks have these names.
         ack = UnsupportedMethod(
             "a Message has no ack(): it is acknowledged when its handler returns, so remove the call"

@@ -9,6 +9,7 @@ import msgspec
 from streamfw.broker import Subscription
 from streamfw.config.brokers import schemes
 from streamfw.contracts.routing import ROUTING_KEY, routing_key_of
+from streamfw.contracts.source_facts import facts_of
 from streamfw.contracts.subscription import is_routed
 from streamfw.errors import Unsupported
 from streamfw.memory.source import MemoryDelivery, MemorySource
@@ -47,6 +48,9 @@ class DeliveryWithFields(MemoryDelivery, gc=False, kw_only=True):
         """The routing key of its publish, or the name of the queue that it was published to."""
         return self.routed_by if self.exchange else self.name
 
+    def _published_route(self) -> tuple[str, str]:
+        return self.exchange, self.routing_key
+
     @property
     def properties(self) -> object:
         """The AMQP properties. A handler that reads them has imported RabbitMQ's package."""
@@ -65,6 +69,7 @@ class SourceWithFields(MemorySource):
     arrivals: dict[tuple[int, str], Arrival]
 
     def _make_deliveries(self, messages: list[StoredMessage]) -> list[MemoryDelivery]:
+        keeps_names = facts_of(self.subscription.source).subject is not None
         deliveries: list[MemoryDelivery] = []
         for original in super()._make_deliveries(messages):
             name, offset = self.arrivals[original.stored.seq, original.name]
@@ -74,7 +79,7 @@ class SourceWithFields(MemorySource):
             delivery = DeliveryWithFields(**fields, offset=offset, exchange=exchange, routed_by=routed_by)
             if ROUTING_KEY in original.headers:  # on a real broker, the routing key is no header
                 delivery.raw_headers = Headers(pair for pair in original.headers.pairs if pair[0] != ROUTING_KEY)
-            if getattr(self.subscription.source, "keeps_names", False):  # as a wildcard of NATS does
+            if keeps_names:  # as a wildcard of NATS does
                 delivery.name = name
             self._in_flight[original.tag] = delivery
             deliveries.append(delivery)

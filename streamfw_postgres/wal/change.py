@@ -12,6 +12,7 @@ import msgspec
 
 from streamfw.change import Operation
 from streamfw.contracts.following import MayFanOut
+from streamfw.contracts.source_facts import SourceFacts
 
 OPERATIONS: Final = ("insert", "update", "delete", "truncate")
 COPY_PREFIX: Final = "streamfw.copy"
@@ -83,6 +84,10 @@ class LogSource(msgspec.Struct, MayFanOut, frozen=True, kw_only=True, repr_omit_
             if isinstance(value := getattr(self, option, None), str) and value.lower() not in ("", "true", "yes", "1"):
                 mistakes.append(f"{class_name}({option}={value!r}): True or False is needed")
         return mistakes
+
+    def _facts(self) -> SourceFacts:
+        """See `StatesFacts`."""
+        return SourceFacts(slot=self.slot, has_default_slot=self.slot is None)
 
     def _why_not_published_to(self) -> str:
         """See `IndirectSource`."""
@@ -164,6 +169,12 @@ class Wal(LogSource, frozen=True, repr_omit_defaults=True):
     def shard_count(self) -> int:
         """See `LogSource.shard_count`."""
         return self.shards
+
+    def _facts(self) -> SourceFacts:
+        """See `StatesFacts`."""
+        return msgspec.structs.replace(
+            LogSource._facts(self), table=self.table, operations=self.operations, has_row_messages=True
+        )
 
     @property
     def published(self) -> tuple[Operation, ...]:

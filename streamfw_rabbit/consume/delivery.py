@@ -65,10 +65,7 @@ class RabbitDelivery(Delivery, gc=False, kw_only=True):
     @property
     def last_route(self) -> tuple[str, str]:
         """The exchange and routing key by which the message has reached this queue. Empty if they cannot be read."""
-        try:
-            return self.raw.exchange, self.raw.routing_key
-        except ValueError:
-            return "", ""
+        return self.raw.exchange, self.raw.routing_key
 
     @property
     def was_rerouted(self) -> bool:
@@ -101,6 +98,9 @@ class RabbitDelivery(Delivery, gc=False, kw_only=True):
             return routes_before_detours(self.properties.headers, is_direct=not self.exchange).get(queue)
         except ValueError:
             return None
+
+    def _route_before_detour(self) -> tuple[str, str] | None:
+        return self.route_before_detour
 
     def _published_route(self) -> tuple[str, str]:
         try:
@@ -156,7 +156,7 @@ def delivery_factory(
             if ATTEMPT_HEADER in table:
                 attempt = _trusted_attempt(raw, table, ladder)
         if key is None and by_routing_key:
-            key = _routing_key(raw, table) or None  # missing, or not valid text
+            key = _original_route(raw, table)[1] or None  # missing, or not valid text
         return RabbitDelivery(
             name=name,
             body=raw.body,
@@ -187,18 +187,8 @@ def return_count(raw: RawDelivery) -> int:
         return 0
 
 
-def _routing_key(raw: RawDelivery, table: Mapping[str, FieldValue]) -> str | None:
-    try:
-        return _original_route(raw, table)[1]
-    except ValueError:
-        return None
-
-
 def _is_from_retry_queue(raw: RawDelivery, ladder: RetryLadder | None) -> bool:
-    try:
-        return ladder is not None and ladder.is_from(raw.exchange)
-    except ValueError:
-        return False
+    return ladder is not None and ladder.is_from(raw.exchange)
 
 
 def _trusted_attempt(raw: RawDelivery, table: Mapping[str, FieldValue], ladder: RetryLadder | None) -> int:

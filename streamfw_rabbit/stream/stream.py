@@ -19,6 +19,7 @@ import msgspec
 
 from streamfw.broker import Capabilities, Position, Route, Subscription
 from streamfw.brokerkit.watermark import Watermark
+from streamfw.contracts.source_facts import SourceFacts
 from streamfw.contracts.store.offsets import OffsetStore
 from streamfw.message import EXPIRES, ORIGIN_OFFSET, REPLY_TO, Headers
 from streamfw_rabbit.amqp.channel import FieldValue, Properties, RawDelivery
@@ -95,6 +96,10 @@ class Stream(msgspec.Struct, frozen=True, repr_omit_defaults=True):
             prefetch=self.prefetch,
             key=self.key,
         )
+
+    def _facts(self) -> SourceFacts:
+        """See `StatesFacts`."""
+        return self.queue()._facts()
 
     def _why_not_published_to(self) -> str | None:
         """See `IndirectSource`."""
@@ -328,7 +333,7 @@ def stream_delivery_factory(subscription: Subscription, stream: Stream) -> Strea
             offset = _NO_OFFSET if raw.consumer_tag == LOCK_TAG else fallback_offset
         key = key_of(table)
         if key is None and by_routing_key:
-            key = _routing_key(raw)
+            key = raw.routing_key
         return StreamDelivery(
             name=name,
             body=raw.body,
@@ -348,10 +353,3 @@ def stream_delivery_factory(subscription: Subscription, stream: Stream) -> Strea
         )
 
     return make
-
-
-def _routing_key(raw: RawDelivery) -> str | None:
-    try:
-        return raw.routing_key
-    except ValueError:
-        return None

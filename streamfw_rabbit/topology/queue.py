@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, TypeAlias, get_args
 import msgspec
 
 from streamfw.broker import Route
+from streamfw.contracts.source_facts import SourceFacts
 from streamfw.errors.option_errors import near
 from streamfw_rabbit.amqp.channel import FieldValue
 from streamfw_rabbit.settings import MIN_DELIVERY_LIMIT, Declare
@@ -122,6 +123,21 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     def queue_of(self, group: str) -> str:
         """See `streamfw.broker.NamesQueue`: the queue, for all groups."""
         return str(self.name)
+
+    def _facts(self) -> SourceFacts:
+        """See `StatesFacts`."""
+        return SourceFacts(amqp_queue=self, has_bindings=bool(self.exchange or self.bind))
+
+    def _has_several_routes(self) -> bool:
+        """See `AmqpQueue`."""
+        match self.bindings():
+            case []:
+                return self.declare in ("passive", "off")  # others declare this queue, and may have bound it
+            case [binding]:
+                has_wildcard = not {"*", "#"}.isdisjoint(binding.key.split("."))
+                return binding.exchange.type in ("fanout", "headers") or has_wildcard
+            case _:
+                return True
 
     def _why_not_published_to(self) -> str | None:
         """See `IndirectSource`. A publish looks for an exchange first, and then for a queue."""

@@ -14,6 +14,7 @@ import msgspec
 
 from streamfw.broker import Capabilities, Subscription
 from streamfw.brokerkit.leases.rows import lease_mistakes
+from streamfw.contracts.source_facts import SourceFacts
 
 from .placeholders import placeholder_names
 
@@ -165,6 +166,10 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
     def stores_pauses(self) -> bool:
         """True if the table stores when a retry is due: in the column `due`, or through ``:delay`` in `on_retry`."""
         return self.due is not None or (self.on_retry is not None and "delay" in placeholder_names(self.on_retry))
+
+    def _facts(self) -> SourceFacts:
+        """See `StatesFacts`."""
+        return SourceFacts(table=self.table, has_row_messages=self.payload is None)
 
     def queue_of(self, group: str) -> Hashable:
         """Return what identifies the rows that a subscriber reads; see `NamesQueue.queue_of`. A table has no groups."""

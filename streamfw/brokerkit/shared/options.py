@@ -15,6 +15,7 @@ import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscription
 from streamfw.contracts.routing import IndirectSource
+from streamfw.contracts.source_facts import SourceFacts
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.errors.option_errors import near
@@ -61,6 +62,10 @@ class Shared(StoreBackedSource):
     def name(self) -> str:
         """The name of the log."""
         return getattr(self.log, "name", str(self.log))
+
+    def _facts(self) -> SourceFacts:
+        """See `StatesFacts`."""
+        return SourceFacts(log=self.log)
 
     def _why_not_published_to(self) -> str | None:
         """See `IndirectSource`."""

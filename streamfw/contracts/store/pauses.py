@@ -13,6 +13,7 @@ from collections.abc import Sequence
 import msgspec
 
 from streamfw.contracts.optional import Contract
+from streamfw.contracts.source_facts import facts_of
 from streamfw.contracts.subscription import Subscription
 from streamfw.util.addresses import same_broker
 
@@ -47,7 +48,7 @@ class GroupPause(msgspec.Struct, frozen=True):
 
         A subscription to a pattern of names stops as a whole if one of them is paused.
         """
-        pattern = getattr(subscription.source, "pattern", None)
+        pattern = facts_of(subscription.source).pattern
         if isinstance(pattern, str) and re.fullmatch(pattern, self.name):
             own = msgspec.structs.replace(own, name=self.name)
         return self.is_like(own)

@@ -20,6 +20,8 @@ import msgspec
 
 from streamfw.broker import Broker
 from streamfw.brokerkit.spelling import strip_quotes
+from streamfw.contracts.source_facts import facts_of
+from streamfw.contracts.store.simulated import SimulatedDatabase
 from streamfw.util.conversions import exact_text, name_text
 from streamfw.vocabulary.declaration import Declaration
 
@@ -41,7 +43,7 @@ def with_plain_names(declared: Sequence[Declaration], brokers: Mapping[str, Brok
 
 def production_url(broker: Broker) -> str:
     """Return a broker's URL in lower case. In a test app, it is that of the replaced broker, so the names are equal."""
-    return strip_quotes(getattr(broker, "real_url", broker.url)).lower()
+    return strip_quotes(broker._simulated_url() if isinstance(broker, SimulatedDatabase) else broker.url).lower()
 
 
 def _plain_source(source: object, url: str) -> object:
@@ -53,13 +55,12 @@ def _plain_source(source: object, url: str) -> object:
         return exact_text(source) if url.startswith("kafka") else source
     if not is_streamfw_object(source):  # A third party's broker may expect members.
         return source
-    if hasattr(source, "log") and (log := _plain_source(source.log, url)) is not source.log:  # a `Shared`
+    facts = facts_of(source)
+    if (log := _plain_source(facts.log, url)) is not facts.log:  # a `Shared`
         shared = copy(source)
         vars(shared)["log"] = log
         return shared
-    # A plain `Topic` never worked with a member, so it has no stored names to keep.
-    needs_value = type(source).__name__ == "Topic" and getattr(source, "pattern", None) is None
-    return with_plain_fields(source, keeps_name=not needs_value)
+    return with_plain_fields(source, keeps_name=not facts.needs_plain_name)
 
 
 def with_plain_fields[T](value: T, keeps_name: bool = False) -> T:

@@ -17,6 +17,7 @@ from typing import Final
 
 from streamfw.broker import Delivery, Subscription
 from streamfw.contracts.leases import LeasedDelivery
+from streamfw.contracts.source_facts import facts_of
 from streamfw.contracts.store.crashes import CrashRecord, CrashStore
 
 RENEWAL_SECONDS = 5.0  # between two writes of a run
@@ -46,7 +47,7 @@ class CrashRecords:
     def __init__(self, store: CrashStore, subscription: Subscription) -> None:
         self._store = CrashStore.of(store)
         # Processes with replication slots of their own handle the same changes at the same time.
-        self._scope = _digest(subscription.name, subscription.group, getattr(subscription.source, "slot", None))
+        self._scope = _digest(subscription.name, subscription.group, facts_of(subscription.source).slot)
         self._lock = asyncio.Lock()  # keeps the exchanges in order
         self.run_name = _RUN_PREFIX + secrets.token_hex(16)
         self.changes: dict[str, CrashRecord | None] = {}

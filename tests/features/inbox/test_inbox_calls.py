@@ -262,6 +262,12 @@ class Routed(Delivery):
     routing_key: str = ""
     route_before_detour: tuple | None = None
 
+    def _published_route(self):
+        return self.exchange, self.routing_key
+
+    def _route_before_detour(self):
+        return self.route_before_detour
+
 
 def same(message):
     return "same"

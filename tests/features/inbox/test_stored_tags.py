@@ -6,9 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw.broker import Subscription
+from streamfw.inbox.committed import _OriginalMessage
 from streamfw.inbox.mark_ids import MarkScope
 from streamfw.inbox.message_names import name_finder
-from streamfw.message import ORIGIN, ORIGIN_OFFSET, ORIGIN_PARTITION, Message
+from streamfw.message import ORIGIN, ORIGIN_OFFSET, ORIGIN_PARTITION, Headers, Message
 from streamfw.message.delivery import Delivery
 from streamfw_kafka import Topic
 from streamfw_rabbit import RabbitQueue, Stream
@@ -66,6 +67,21 @@ def test_the_mark_of_a_message(message, names, expected):
     assert facts(scope.mark_id("key-1", message, "paid")) == BY_NAME
 
 
+class Matching:
+    """The source object of a third party."""
+
+    name = "all"
+    pattern = "a.*"
+
+    def route(self, name):
+        return None
+
+
+def original_with(name, origin, exchange="", routing_key="", route_before_detour=None, **fields):
+    route = {"exchange": exchange, "routing_key": routing_key, "route_before_detour": route_before_detour}
+    return _OriginalMessage(name=name, body=b"", raw_headers=Headers({ORIGIN: origin}), **route, **fields)
+
+
 @pytest.mark.parametrize("is_letter", [False, True])
 @pytest.mark.parametrize(
     ("source", "name", "route", "expected"),
@@ -73,6 +89,7 @@ def test_the_mark_of_a_message(message, names, expected):
         (Topic("all"), "all", {}, None),
         (Topic("all"), "paid", {}, "paid"),
         (Topic("all", pattern="a.*"), "all", {}, "all"),
+        (Matching(), "all", {}, "all"),
         (RabbitQueue("all"), "all", {}, "all"),
         (RabbitQueue("all", exchange="e", bind="k"), "all", {}, "all"),
         (RabbitQueue("all"), "all", {"exchange": "e", "routing_key": "k"}, "e\0k"),
@@ -84,8 +101,8 @@ def test_the_mark_of_a_message(message, names, expected):
 def test_the_name_of_a_message_and_of_its_dead_letter(source, name, route, expected, is_letter):
     route = {"message_id": "a", **route}
     subscription = Subscription("all", "billing", source=source)
-    message = SimpleNamespace(name=name, headers={ORIGIN: "elsewhere"}, **route)
+    message = original_with(name, "elsewhere", **route)
     if is_letter:
         subscription = SimpleNamespace(letters_of=subscription)
-        message = SimpleNamespace(name="all.dead", headers={ORIGIN: name}, **route)
+        message = original_with("all.dead", name, **route)
     assert name_finder(subscription)(message) == expected

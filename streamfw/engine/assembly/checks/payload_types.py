@@ -98,7 +98,8 @@ def _senders(
                 results: list[object] = [part for part in return_types(declaration.handler) if part is not NoneType]
                 targets.append(("publishes=", declaration.publishes, results))
             for option, target, types in targets:
-                if getattr(target, "_declared", None) is None:  # An exchange is not the queue of the same name.
+                # An exchange is not the queue of the same name.
+                if not isinstance(target, Publisher) or target._declared is None:
                     where = f"{declaration.where}, {option}"
                     yield _Sender(where, location_of(declaration.handler), subscriber.destination_of(target), types)
 

@@ -15,13 +15,12 @@ from typing import Final, NamedTuple
 
 from streamfw.broker import Broker
 from streamfw.config.brokers import schemes
+from streamfw.contracts.source_facts import facts_of
 from streamfw.contracts.subscription import is_routed
 from streamfw.engine.assembly.own_classes import is_streamfw_object
 from streamfw.util.functions import location_of
 from streamfw.util.wildcards import has_wildcard_word, looks_like_pattern
 from streamfw.vocabulary.declaration import Declaration
-
-from .bindings import bindings_of
 
 # FastStream's ``{name}``. The braces of a regular expression hold digits or follow ``\N``, so they do not match.
 _PLACEHOLDER: Final = re.compile(r"(?<!\\N)(?<!\\)\{[A-Za-z_]\w*\}")
@@ -102,17 +101,16 @@ def _literal_rules(source: object) -> Iterator[_LiteralRule]:
     """Yield each pattern, subject or binding key with a wildcard that its server does not know."""
     if not is_routed(source):
         return
-    # The core must not import a back end, so it goes by attributes: Kafka's `pattern`, NATS's `subject`, RabbitMQ's
-    # bindings.
-    pattern = getattr(source, "pattern", None)
+    facts = facts_of(source)
+    pattern = facts.pattern
     if isinstance(pattern, str) and _PLACEHOLDER.search(pattern):
         yield _LiteralRule(pattern, f"'{_PLACEHOLDER.sub('[^.]+', pattern)}'", unknown=())
 
-    subject = getattr(source, "subject", None)
+    subject = facts.subject
     if isinstance(subject, str) and (intended := _with_server_wildcards(subject, multi_word=">")) != subject:
         yield _LiteralRule(subject, repr(intended), unknown=("#",))
 
-    for binding in bindings_of(source):
+    for binding in facts.bindings():
         intended = _with_server_wildcards(binding.key, multi_word="#")
         if binding.exchange.type == "topic" and intended != binding.key:
             yield _LiteralRule(binding.key, repr(intended), unknown=(">",))

@@ -14,14 +14,13 @@ from enum import Enum
 from typing import Final
 
 from streamfw.broker import Broker
+from streamfw.contracts.source_facts import facts_of
 from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.engine.assembly.enum_names import production_url
 from streamfw.inbox.inbox import scopes_of
 from streamfw.outbox.tracked import Tracked
 from streamfw.util.conversions import exact_text, is_misformatted
 from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER
-
-from .bindings import bindings_of
 
 _KEEP: Final = "__keep_stored_names__"  # the attribute by which a class accepts the names
 # These sources read the formatted text, while a publish goes to the member's value.
@@ -33,7 +32,7 @@ def enum_refusals(subscriber: BuiltSubscriber, broker: Broker) -> Iterator[str]:
     source = subscriber.declaration.source
     name = _name_in(source)
     class_name = type(source).__name__
-    if is_misformatted(name) and class_name in _READ_BY_FORMATTED_NAME and not bindings_of(source):
+    if is_misformatted(name) and class_name in _READ_BY_FORMATTED_NAME and not facts_of(source).bindings():
         yield (
             f"it reads '{name}', but a publish of {name!r} goes to {exact_text(name)!r}. To keep the queue with its "
             f"messages, write {class_name}('{name}'), and publish to that text. If nothing is stored there, make "
@@ -70,7 +69,8 @@ def _needs_choice(value: object) -> bool:
 
 
 def _name_in(source: object) -> object:
-    source = getattr(source, "log", source)  # of a `Shared`
+    if (log := facts_of(source).log) is not None:  # of a `Shared`
+        source = log
     return source if isinstance(source, str) else getattr(source, "name", None)
 
 
@@ -91,7 +91,7 @@ def _stored_names(subscriber: BuiltSubscriber, url: str) -> Iterator[tuple[str, 
         yield "the queue", f"{name}.{exact_text(group)}"
     if url.startswith("kafka"):
         yield "the group", f"{group}"
-    if getattr(declaration.source, "slot", "") is None:  # a source of changes, with the default name of its slot
+    if facts_of(declaration.source).has_default_slot:
         yield "the slot", f"streamfw_{group}__{name}"
     if declaration.dead_letter == DEFAULT_DEAD_LETTER:
         yield "its dead letters at", f"{name}.dead"

@@ -15,6 +15,7 @@ from copy import copy
 from msgspec.structs import replace
 
 from streamfw.broker import Subscription
+from streamfw.contracts.source_facts import facts_of
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.assembly.findings import Findings
 from streamfw.engine.assembly.resources.jobs import is_finished_type
@@ -27,7 +28,9 @@ def mark_templates(declared: Sequence[Declaration], findings: Findings) -> Itera
     """Yield the declarations, with `template` set where the source is one. Report and leave out wrong templates."""
     for declaration in declared:
         # A `Template` inside a source object, such as Topic(Template(..)).
-        if any(isinstance(getattr(declaration.source, field, None), Template) for field in ("name", "table", "log")):
+        facts = facts_of(declaration.source)
+        names: list[object] = [getattr(declaration.source, "name", None), facts.table, facts.log]
+        if any(isinstance(name, Template) for name in names):
             text = f"{type(declaration.source).__name__} cannot have a Template: subscribe to the Template itself"
             findings.add_for_subscriber(declaration, text)
         elif not isinstance(declaration.source, Template):
