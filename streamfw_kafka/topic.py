@@ -1,7 +1,6 @@
 """`Topic`: the options that only Kafka has, for use in `@subscriber`.
 
-`Topic` is the source object of this back end. Its methods check the options and return *mistakes*: sentences that the
-build of the app reports together.
+`Topic` is the source object of this back end. Its methods check the options and return their mistakes.
 """
 
 from __future__ import annotations

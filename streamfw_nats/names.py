@@ -1,9 +1,8 @@
 """Subjects, the names of streams and consumers, and `NatsConsumer`.
 
-A streamfw *name*, such as ``orders.paid``, is a NATS subject. For that name, streamfw creates the stream
-``streamfw-orders_paid``, and for its group ``mail`` the durable consumer ``orders_paid==mail``. The functions here
-build and parse such names, match subjects against wildcards, and report invalid names as *mistakes*, which are
-sentences for the user.
+For the name ``orders.paid``, streamfw creates the stream ``streamfw-orders_paid``, and for its group ``mail`` the
+durable consumer ``orders_paid==mail``. The functions here build and parse such names, match subjects against wildcards,
+and report invalid names as mistakes.
 """
 
 from __future__ import annotations

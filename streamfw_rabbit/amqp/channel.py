@@ -240,7 +240,7 @@ class Channel(Protocol):
     on_much_data: Callable[[], None] | None
     """Called after each `MUCH_DATA_BYTES` that the connection has received, if the inbox is not empty."""
     on_cancelled: Callable[[str], None] | None
-    """Called with the consumer tag if the *server* ends a consumer, because its queue was deleted or lost its leader.
+    """Called with the consumer tag if the server ends a consumer, because its queue was deleted or lost its leader.
     The channel stays open, and its deliveries can still be settled."""
     on_silence: Callable[[], None] | None
     """Called repeatedly while the server has been unresponsive for so long that it may soon drop the connection."""
@@ -250,7 +250,7 @@ class Channel(Protocol):
         ...
 
     async def qos(self, prefetch: int) -> None:
-        """Set how many unsettled deliveries each *later* consumer may have. 0 means no limit."""
+        """Set how many unsettled deliveries each later consumer may have. 0 means no limit."""
         ...
 
     async def forbid_restart(self) -> None:

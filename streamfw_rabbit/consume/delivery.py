@@ -1,9 +1,8 @@
 """`RabbitDelivery`, a message as a RabbitMQ source hands it over, and `delivery_factory`, which makes it from a raw
 AMQP message.
 
-A message's *route* is its exchange and routing key. A retry is a copy that was published through the subscription's
-retry queues (its *ladder*), so it arrives by another route than the original. Our own headers carry the original route
-and the attempt. Handlers see the original route.
+A retry is a copy that was published through the subscription's ladder, so it arrives by another route than the
+original. Our own headers carry the original route and the attempt. Handlers see the original route.
 
 A sender may have written malformed properties. Reading them raises `ValueError`, and the code here falls back to empty
 values, so that the message can still be handled.
@@ -128,8 +127,7 @@ def delivery_factory(
 ) -> DeliveryFactory:
     """Return the function that makes deliveries for a subscription to `name` from messages of `queue`.
 
-    - `ordered_by` decides the *lane*: deliveries with the same lane run one after another. It is the message's key, the
-      whole queue (for "partition"), or None.
+    - `ordered_by` decides the lane. It is the message's key, the whole queue (for "partition"), or None.
     - `key_from`: with "routing_key", a message without a key header gets its routing key as its key.
     - `ladder`: the subscription's retry queues. Only messages from there may state their attempt.
     - `dead_letter_key`: the queue's ``x-dead-letter-routing-key``.

@@ -1,11 +1,8 @@
 """`Stream`, the public options of a subscription to a RabbitMQ stream, and the data types for reading one.
 
-The first half validates the options and derives what to declare. A *mistake* is a sentence about an invalid option,
-which the app reports when it is built.
+The first half validates the options and derives what to declare.
 
-The second half has `ReadSession`, which tracks the offsets that were read, and `StreamDelivery`. An offset is *open*
-from the fetch of its message until its settlement. The *position* is the lowest open offset, and is the one that is
-stored for the group.
+The second half has `ReadSession`, which tracks the offsets that were read, and `StreamDelivery`.
 """
 
 from __future__ import annotations
@@ -175,7 +172,7 @@ def start_mistake(start: object) -> str | None:
 
 
 def start_of(to: Position) -> Start:
-    """Convert the target of a seek, such as "earliest" or ``{0: 42}``, to a start position.
+    """Convert the destination of a seek, such as "earliest" or ``{0: 42}``, to a start position.
 
     Raises `ValueError` if it is invalid.
     """

@@ -1,8 +1,8 @@
 """`RabbitQueue`: a queue with the options that only RabbitMQ has, for use in `@subscriber`.
 
 The class turns its options into the queue's ``x-`` arguments (`queue_arguments`) and bindings (`bindings`). The rest of
-the module validates the options. A *mistake* is a sentence about an invalid option. The constructor raises nothing, so
-that the app can report all mistakes together when it is built.
+the module validates the options. The constructor raises nothing, so that the app can report all mistakes together when
+it is built.
 """
 
 from __future__ import annotations
