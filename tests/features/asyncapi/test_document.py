@@ -12,9 +12,10 @@ import msgspec
 import pytest
 import yaml
 
-from streamfw import App, Message, Publisher, Template, subscriber
+from streamfw import App, Message, Publisher, Shared, Template, subscriber
 from streamfw.asyncapi import breaking_changes, document_of
 from streamfw.cli.asyncapi import asyncapi
+from streamfw_postgres import Log
 from tests.features.sqs.sdks import ASYNCAPI_PARSER, node_modules
 from tests.helpers import eventually
 
@@ -277,3 +278,11 @@ def test_a_type_that_only_its_codec_knows_is_reported(caplog):
     assert messages(document, "receive", "orders") == [{"contentType": "avro/binary", "payload": {}}]
     assert messages(document, "send", "lines") == [{"contentType": "avro/binary", "payload": schema("Line")}]
     assert "ship('orders'): the document allows any value" in caplog.text
+
+
+def test_the_number_of_a_logs_partitions_is_no_selection_of_them():
+    @subscriber(Shared(Log("events", partitions=4)))
+    async def project(event: int) -> None: ...
+
+    (operation,) = document_of(App(project, name="shop", broker="postgres://db/shop"))["operations"].values()
+    assert operation["x-streamfw-source"] == {"type": "Log", "shared": True}
