@@ -131,6 +131,7 @@ class Fetcher:
         # Whether retries wait, and a worker was idle until the current fetch returned. The prefetch does not shrink
         # then.
         self._was_starved = False
+        self._has_timer_seen_messages = False  # since the pump was last found empty
         self._tick_timer: asyncio.TimerHandle | None = None  # runs while the pump has messages
         self._early_timer: asyncio.TimerHandle | None = None  # set while an early check is scheduled
 
@@ -190,7 +191,8 @@ class Fetcher:
         # The tick timer and the detection of a blocked event loop both rest while the pump is idle.
         if self._tick_timer is None:
             self._tick_timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
-            self._handover.record_tick(TICK_SECONDS)
+            if self._handover.may_cancel:
+                self._handover.record_tick(TICK_SECONDS)
         if self._handover.needs_probing:
             self._handover.start_probing()
 
@@ -251,13 +253,18 @@ class Fetcher:
         """Adapt the prefetch once per `TICK_SECONDS`, as long as the pump has messages."""
         in_flight = self._budget.in_flight
         self._tick_timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick) if in_flight else None
-        self._handover.record_tick(TICK_SECONDS if in_flight else math.inf)
+        if self._handover.may_cancel:
+            self._handover.record_tick(TICK_SECONDS if in_flight else math.inf)
         if self._counters.fetched != self._last_seen[0]:
             self._last_seen = self._counters.fetched, self._plan.clock()
-        self.worker_demand.record_tick()
-        self._parts.checks.postponed.prune()  # Forget the postponed deliveries that are due or lost.
+        if postponed := self._parts.checks.postponed:
+            postponed.prune()
         self._adapt_prefetch()
-        self._prefetch_release.release_excess()
+        # An empty pump has nothing to sample or release. These parts only reset what they have noted earlier.
+        if in_flight or self._has_timer_seen_messages or self._budget.is_probing:
+            self.worker_demand.record_tick()
+            self._prefetch_release.release_excess()
+        self._has_timer_seen_messages = in_flight > 0
         self._budget.wake_fetcher()
 
     def _schedule_early_check(self) -> None:
@@ -271,6 +278,7 @@ class Fetcher:
         The check is repeated while ready messages could still be released.
         """
         self._early_timer = None
+        self._has_timer_seen_messages = True
         self._adapt_prefetch()
         self._prefetch_release.release_excess()
         # Check again while messages wait for a worker, because the next handler may be slow.
@@ -284,7 +292,9 @@ class Fetcher:
         prefetch = self._budget.prefetch
         # Finished messages are not counted directly. The workers have taken all fetched messages that were not released
         # and do not wait. Of those, all have finished that do not run now.
-        waiting = len(queue.ready) + len(queue.paused_buffer) + queue.lanes.parked_count
+        waiting = len(queue.ready) + len(queue.paused_buffer)
+        if queue.lanes.active:
+            waiting += queue.lanes.parked_count
         taken = self._counters.fetched - self._prefetch_release.released_count - waiting
         if prefetch.should_adapt(taken, now):
             had_idle_worker = self._was_starved or queue.is_starved

@@ -61,7 +61,8 @@ class Handover:
         self, workers: set[WorkerState], ordered: bool, clock: Callable[[], float], by_key: bool = False
     ) -> None:
         self._workers = workers
-        self._ordered = ordered
+        self.may_cancel = ordered or by_key
+        """Whether any handler is subject to cancellation. Otherwise blocks of the event loop do not matter."""
         self._clock = clock
         self._by_key = by_key
         self._tick_due_at = math.inf  # when the fetcher's timer should fire; a late timer shows a block
@@ -70,7 +71,7 @@ class Handover:
         self._claims_valid_until = -math.inf  # a block that ends earlier cannot cause a loss
         self._exempt_ids: set[str] = set()  # the messages that may go on, because a block caused their loss
         self._interrupted_ids: set[str] = set()  # of the messages that the last orderly handover found running
-        self.needs_probing = ordered or by_key
+        self.needs_probing = self.may_cancel
         """Whether `start_probing` has to be called when messages arrive."""
         self.waits_for_handlers = False
         """Whether an orderly handover lets all handlers run as long as it can.
@@ -155,7 +156,7 @@ class Handover:
 
         The calling worker is left out, because a handler may cause the loss itself by a seek.
         """
-        if not self._ordered and not self._by_key:
+        if not self.may_cancel:
             return []
         others = self._workers - {CURRENT_WORKER.get(None)}
         return [

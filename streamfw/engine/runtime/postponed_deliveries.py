@@ -18,45 +18,42 @@ from .key_lanes import Lanes
 from .pump_plan import PumpPlan
 
 
-class PostponedDeliveries:
-    """The postponed deliveries of one subscriber, with their due times by the plan's clock.
+class PostponedDeliveries(dict[int, tuple[Delivery, float]]):
+    """The postponed deliveries of one subscriber by their `id`, each with its due time by the plan's clock.
 
-    The object is false if it has no deliveries.
+    The delivery is kept, so that Python does not reuse its id.
     """
 
     def __init__(self, plan: PumpPlan, lanes: Lanes) -> None:
+        super().__init__()
         self._lanes = lanes
         self._clock = plan.clock
         self._holds_key = plan.retries_hold_key  # Later messages of a key wait behind a retry.
-        # The delivery and its due time, by the delivery's `id`. The delivery is kept, so that Python does not reuse its
-        # id.
-        self._due: dict[int, tuple[Delivery, float]] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._due)
 
     def add(self, delivery: Delivery, seconds: float) -> None:
         """Record that a delivery must not start for `seconds`."""
-        self._due[id(delivery)] = delivery, self._clock() + seconds
+        self[id(delivery)] = delivery, self._clock() + seconds
 
     def delay_left(self, delivery: Delivery) -> float:
         """Return the seconds until a delivery is due, or 0."""
-        if id(delivery) not in self._due or delivery.lost:
+        if id(delivery) not in self or delivery.lost:
             return 0.0
-        return max(0.0, self._due[id(delivery)][1] - self._clock())
+        return max(0.0, self[id(delivery)][1] - self._clock())
 
     def deliveries(self) -> list[Delivery]:
         """Return the deliveries that are not due yet. Thread-safe."""
         now = self._clock()
-        return [delivery for delivery, due in list(self._due.values()) if due > now]
+        return [delivery for delivery, due in list(self.values()) if due > now]
 
     def forget(self, delivery: Delivery) -> None:
         """Let a delivery start as soon as a worker reaches it."""
-        self._due.pop(id(delivery), None)
+        self.pop(id(delivery), None)
 
     def prune(self) -> None:
         """Forget the deliveries that are due or lost. The source may have reclaimed them."""
-        self._due = {key: entry for key, entry in self._due.items() if self.delay_left(entry[0])}
+        for delivery, _ in list(self.values()):
+            if not self.delay_left(delivery):
+                self.forget(delivery)
 
     def remove_undue(self, messages: list[Delivery]) -> list[Delivery]:
         """Remove the deliveries that are not due yet from `messages`, and delay them.
@@ -80,7 +77,7 @@ class PostponedDeliveries:
                 # when a worker reaches it again.
                 parked_by_lane[lane] = [message]
             else:
-                self._due.pop(id(message), None)
+                self.pop(id(message), None)
                 if not delay:
                     to_start.append(message)
                     continue

@@ -191,7 +191,7 @@ class WorkerPool:
             if context is None or worker.stop_reasons:
                 return self._replace_worker(worker)
             now = self.clock()
-            if now > self._slices.ends_at:
+            if now > self._slices.ends_at and (queue.ready or worker.reserved):  # Without work, it yields anyway.
                 now = await self._slices.end(worker)
 
     def report_idle_worker(self) -> None:
