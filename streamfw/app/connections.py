@@ -14,13 +14,14 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import cast
 
-from streamfw.broker import Connection
+from streamfw.broker import Connection, Health
 from streamfw.config.command_urls import naming_broker_in_errors
 from streamfw.config.settings import Settings
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.contracts.solo import Solo
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
+from streamfw.engine.health.owner_health import owner_health
 from streamfw.engine.listening.hub import BroadcastHub
 from streamfw.engine.publishing.replies import ReplyInbox
 from streamfw.engine.runtime.pump import Pump
@@ -151,6 +152,24 @@ class Connections:
             inbox = ReplyInbox(name, connection, capabilities, member, fail, reachability, self._solo, app_name)
             self.inboxes[name] = inbox
         return inbox
+
+    def health(self, name: str) -> Health:
+        """Return the health of a broker: of its logins, its connection, its publishes and its hub. Thread-safe."""
+        reachability = self._built.publish_paths[name].reachability
+        connection = self.open.get(name)
+        if connection is None:
+            health = reachability.health()
+        elif reason := connection.locked_out():
+            return Health(False, reason)
+        else:
+            health = owner_health(connection, reachability.health)
+        if health.ok and not (hub_health := self.hubs[name].health()).ok:
+            return hub_health
+        return health
+
+    def dropped_broadcasts(self, name: str) -> dict[str, int]:
+        """Return how many messages of each broadcast a broker's listeners have dropped. Thread-safe."""
+        return self.hubs[name].dropped()
 
     async def close_inboxes_and_hubs(self) -> list[BaseException | None]:
         """Stop receiving replies and broadcasts. Return the error or None of each closing."""

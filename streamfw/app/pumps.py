@@ -140,7 +140,7 @@ class Pumps:
 
         TEMPLATE_VALUES.set(subscriber.values)
         pump = self._new_pump(subscriber)
-        pump.worker_pool.handler_timeouts.count = subscriber.pump.worker_pool.handler_timeouts.count
+        pump.inherit_timeouts(subscriber.pump)
         await self._connections.open_source(subscriber, pump)
 
         # Opening has taken time, so check again whether the subscriber should run.

@@ -15,7 +15,6 @@ subscriber that stands for a template. It never runs, and keeps the counters of 
 from __future__ import annotations
 
 import logging
-import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -29,12 +28,11 @@ from streamfw.config.command_urls import resume_command, with_broker
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.engine.health.owner_health import owner_health
 from streamfw.engine.runtime.pump import Pump
-from streamfw.engine.runtime.pump_diagnosis import SLOW_HANDLER_SECONDS
 from streamfw.engine.runtime.pump_plan import PumpCounters
 from streamfw.observe.diagnosis import Diagnosis, most_severe
 from streamfw.observe.metrics import _GAUGES
 from streamfw.observe.promises import standing_of
-from streamfw.observe.snapshot import AppSnapshot, BrokerSnapshot, ComponentSnapshot, RunningHandler, SubscriberSnapshot
+from streamfw.observe.snapshot import AppSnapshot, BrokerSnapshot, ComponentSnapshot, SubscriberSnapshot
 from streamfw.util.addresses import same_broker
 from streamfw.util.program import with_program_name
 
@@ -71,7 +69,7 @@ def _total_of_template(
         diagnosis=diagnosis,
         counters={
             **asdict(counters),
-            "timeouts": sum(subscriber.pump.worker_pool.handler_timeouts.count for subscriber in subscribers),
+            "timeouts": sum(subscriber.pump.timeouts for subscriber in subscribers),
         },
         gauges=gauges,
         source=_sum_gauges(snapshot.source for snapshot in shown),
@@ -153,8 +151,8 @@ def _diagnose(pump: Pump) -> Diagnosis:
 
 def _without_child_process(subscriber: BuiltSubscriber, built: Built) -> Diagnosis | None:
     """Describe a subscriber that needs child processes, if one cannot start."""
-    processes = built.offload.processes
-    if processes is None or (problem := processes.start_problem()) is None:
+    problem = built.offload.child_start_problem()
+    if problem is None:
         return None
     runs_in_children = any(handler.declaration.run_in == "process" for handler in subscriber.handlers)
     # Each of Django's tasks chooses for itself, so only a call shows that its queue needs a child.
@@ -170,8 +168,7 @@ def _can_use_more_workers(subscriber: BuiltSubscriber, built: Built) -> bool:
 
 
 def _waits_for_child(subscriber: BuiltSubscriber, built: Built) -> bool:
-    processes = built.offload.processes
-    return processes is not None and not processes.waiting_workers.isdisjoint(list(subscriber.pump.worker_pool.workers))
+    return built.offload.waits_for_child(subscriber.pump.readings.workers())
 
 
 def _read_gauges(read: Callable[[], Mapping[str, float]]) -> dict[str, float]:
@@ -197,13 +194,11 @@ def _component_snapshots(built: Built, run: AppRun | None) -> Iterator[Component
         )
     if run is not None and (problem := run.status.tasks.problem()):
         yield ComponentSnapshot(name="background tasks", running=True, health=Health(False, problem, "blocked"))
-    if built.offload.processes is not None and (problem := built.offload.processes.start_problem()):
+    if problem := built.offload.child_start_problem():
         yield ComponentSnapshot(name="child processes", running=True, health=Health(False, problem, "blocked"))
     if run is not None and built.templates:
-        failures = list(run.subscriptions.failures.values())
-        health = Health(False, "; ".join(failures[:3]), "blocked") if failures else Health(True)
-        gauges = {"subscriptions": len(run.subscriptions.active)}
-        yield ComponentSnapshot(name="templates", running=True, health=health, gauges=gauges)
+        templates = run.subscriptions
+        yield ComponentSnapshot(name="templates", running=True, health=templates.health(), gauges=templates.gauges())
 
 
 def _component_snapshot(component: Component, run: AppRun | None) -> ComponentSnapshot:
@@ -256,7 +251,7 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
             return msgspec.structs.replace(static, diagnosis=unreachable)
         return static
     diagnosis = _without_child_process(subscriber, built) or _diagnose(pump)
-    health = owner_health(pump.source, pump.source.health)  # also covers the source's background tasks
+    health = pump.source_health()
     # The source knows no `Broker`, so it cannot name one in the commands that it suggests.
     health = replace(health, detail=with_program_name(with_broker(health.detail, broker)))
     diagnosis = replace(diagnosis, reason=with_program_name(with_broker(diagnosis.reason, broker)))
@@ -265,16 +260,12 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
     if subscriber.paused_everywhere and diagnosis.ok:  # its last handlers run
         diagnosis = _group_paused_diagnosis(subscriber, built)
     counters = PumpCounters.sum((subscriber.earlier, pump.counters))  # `earlier`: its pumps before a pause
-    workers = list(pump.worker_pool.workers)  # copied in one step, because this may be another thread
-    # A template's subscriptions share their workers. A task that still waits for its share has an infinite
-    # `started_at`, and does not count as busy.
-    if subscriber.model is not None:
-        workers = [worker for worker in workers if worker.started_at != math.inf]
-    unstarted, oldest_seconds = pump.unstarted.count_and_age()
+    gauges = pump.readings.gauges(shares_workers=subscriber.model is not None)
     source_gauges = {**run.backlogs.gauges_of(subscriber), **_read_gauges(pump.source.gauges)}
+    gauges["unstarted"] += source_gauges.get("buffered", 0)
     # The broker's age leaves out fetched messages, although they may still wait here. Report the older of the two.
     if "oldest_seconds" in source_gauges:
-        source_gauges["oldest_seconds"] = max(source_gauges["oldest_seconds"], oldest_seconds)
+        source_gauges["oldest_seconds"] = max(source_gauges["oldest_seconds"], gauges["oldest_seconds"])
     return msgspec.structs.replace(
         static,
         running=True,
@@ -282,42 +273,11 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
         health=health if diagnosis.ok else Health(False, diagnosis.reason),
         diagnosis=diagnosis,
         retries=tuple(pump.known_retries.waiting()),
-        counters={
-            **msgspec.structs.asdict(counters),
-            "timeouts": pump.worker_pool.handler_timeouts.count,
-        },
-        gauges={
-            "in_flight": pump.in_flight,
-            "held": pump.lanes.held,  # fetched, and waiting for a retry or a limit
-            "retrying": len(pump.fetched.waiting_retries()),
-            "unstarted": unstarted + source_gauges.get("buffered", 0),
-            "oldest_seconds": oldest_seconds,
-            "prefetch": pump.prefetch.size,
-            "workers": pump.worker_pool.worker_count,
-            "busy": sum(worker.is_busy for worker in workers),
-            **({} if subscriber.model is None else {"shares_workers": 1}),
-        },
+        counters={**asdict(counters), "timeouts": pump.timeouts},
+        gauges=gauges,
         source=source_gauges,
-        handlers=tuple(_running_handlers(pump)),
+        handlers=tuple(pump.readings.running_handlers()),
     )
-
-
-def _running_handlers(pump: Pump) -> list[RunningHandler]:
-    """Return the handlers that run now.
-
-    A worker whose `started_at` is infinite has a message, but its clock is stopped.
-    """
-    now = pump.plan.clock()
-    handlers = []
-    for worker in list(pump.worker_pool.workers):
-        messages = worker.messages
-        if not messages or worker.started_at is math.inf:
-            continue
-        seconds = now - worker.started_at
-        key = None if messages[0].key is None else messages[0].key.encode(errors="backslashreplace").decode()
-        line = worker.present_line() if seconds >= SLOW_HANDLER_SECONDS else ""
-        handlers.append(RunningHandler(tuple(worker.message_ids), seconds, worker.in_thread, key, line))
-    return handlers
 
 
 def _alias_of(name: str, built: Built) -> str | None:
@@ -336,22 +296,15 @@ def _alias_of(name: str, built: Built) -> str | None:
 def _broker_snapshot(name: str, built: Built, run: AppRun | None) -> BrokerSnapshot:
     path = built.publish_paths[name]
     inbox = None if run is None else run.connections.inboxes.get(name)
-    connection = None if run is None else run.connections.open.get(name)
-    locked_out = None if connection is None else connection.locked_out()  # why logins are refused, if so
-    health = path.reachability.health()
-    if connection is not None:
-        health = owner_health(connection, path.reachability.health)
-    if run is not None and health.ok and not (hub_health := run.connections.hubs[name].health()).ok:
-        health = hub_health
     return BrokerSnapshot(
         name=name,
         url=built.brokers[name].describe(),
-        health=Health(False, locked_out) if locked_out else health,
+        health=path.reachability.health() if run is None else run.connections.health(name),
         published=path.transmitter.published,
         refused=path.transmitter.refused,
         requests=None if inbox is None else inbox.pending_count,
         late_replies=None if inbox is None else inbox.late_replies,
         alias_of=_alias_of(name, built),
-        dropped_broadcasts={} if run is None else run.connections.hubs[name].dropped(),
+        dropped_broadcasts={} if run is None else run.connections.dropped_broadcasts(name),
         has_store=path.destination.has_store,
     )

@@ -25,6 +25,7 @@ from collections.abc import Generator, Hashable, Mapping, Sequence
 from contextvars import copy_context
 from typing import Self
 
+from streamfw.broker import Health
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.errors import NotRunning
@@ -76,6 +77,15 @@ class TemplateSubscriptions:
         for opening, choice in awaited.items():
             if not opening.done():
                 self.failures.setdefault(choice.key, f"{choice.where} has not opened yet")
+
+    def health(self) -> Health:
+        """Return the first of the `failures`, if there are any. Thread-safe."""
+        failures = list(self.failures.values())
+        return Health(False, "; ".join(failures[:3]), "blocked") if failures else Health(True)
+
+    def gauges(self) -> dict[str, float]:
+        """Return the number of subscriptions. Thread-safe."""
+        return {"subscriptions": len(self.active)}
 
     def start_drain(self) -> None:
         """Start closing all subscriptions."""

@@ -165,7 +165,7 @@ def retire_subscriber(built: Built, subscriber: BuiltSubscriber) -> None:
     subscriber.model.earlier = PumpCounters.sum(
         (subscriber.model.earlier, subscriber.earlier, subscriber.pump.counters)
     )
-    subscriber.model.pump.worker_pool.handler_timeouts.count += subscriber.pump.worker_pool.handler_timeouts.count
+    subscriber.model.pump.inherit_timeouts(subscriber.pump)
     subscriber.subscription.pump = NoPump()  # a connection may keep the subscription, but must not keep its pump alive
     for layer in subscriber.using.middleware:
         if isinstance(layer, Inbox):

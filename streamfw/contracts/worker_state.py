@@ -367,6 +367,11 @@ class WorkerState:
         """Keep the timeout from counting while the call waits for a thread, a process or a transaction."""
         self.started_at = math.inf
 
+    @property
+    def is_clock_stopped(self) -> bool:
+        """Whether the call waits, so that its timeout does not count; see `stop_clock`."""
+        return self.started_at == math.inf
+
     def is_past_deadline(self) -> bool:
         """Return whether a message has expired since its worker took it. Check `deadline` first, to save the call."""
         return 0 < self.deadline < wall_time()

@@ -24,6 +24,7 @@ from streamfw.broker import Connection, Health, Source
 from streamfw.contracts.solo import Solo
 from streamfw.contracts.store.crashes import CrashStore
 from streamfw.contracts.supervisor import supervisor_of
+from streamfw.engine.health.owner_health import owner_health
 from streamfw.engine.health.stall_evidence import StallEvidence
 from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.logs import SubscriberLog
@@ -39,6 +40,7 @@ from .pump_diagnosis import PumpDiagnoser
 from .pump_lifecycle import Lifecycle, PumpPhase
 from .pump_parts import PumpParts
 from .pump_plan import PumpPlan
+from .pump_readings import PumpReadings
 from .unstarted_messages import UnstartedMessages
 from .worker_pauses import WorkerPauses
 
@@ -100,6 +102,7 @@ class Pump:
         self.stall_evidence = StallEvidence(self._progress)  # detects that due messages are left untouched
         self.unstarted = UnstartedMessages(plan, parts)  # counts the waiting messages for observers
         self.fetched = FetchedMessages(plan, parts, self.unstarted)  # shows and changes them for an operator
+        self.readings = PumpReadings(plan, parts, self.unstarted, self.fetched)
         self._diagnoser = PumpDiagnoser(plan, lifecycle, parts, self._fetcher, self.control, self.stall_evidence)
         if plan.recorder is not None:
             plan.recorder.ready = self.queue.ready
@@ -123,6 +126,15 @@ class Pump:
         return self.budget.in_flight
 
     @property
+    def timeouts(self) -> int:
+        """The number of handlers that have timed out, including those of `inherit_timeouts`."""
+        return self.worker_pool.handler_timeouts.count
+
+    def inherit_timeouts(self, ended: Pump) -> None:
+        """Continue the count of a pump that has ended."""
+        self.worker_pool.handler_timeouts.count += ended.timeouts
+
+    @property
     def has_stuck_threads(self) -> bool:
         """Whether handlers still run in threads after the drain.
 
@@ -138,6 +150,10 @@ class Pump:
         """Return whether the subscriber can deliver messages. Thread-safe."""
         diagnosis = self.diagnose()
         return self.source.health() if diagnosis.ok else Health(False, diagnosis.reason)
+
+    def source_health(self) -> Health:
+        """Return the health of the source and of its background tasks. Thread-safe."""
+        return owner_health(self.source, self.source.health)
 
     def _progress(self) -> Hashable:
         """Return a value that changes when a handler starts or a message gets its outcome. Thread-safe."""

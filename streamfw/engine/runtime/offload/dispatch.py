@@ -61,6 +61,16 @@ class Offload:
         # The calls in threads that go on although their worker was cancelled.
         self.outliving_calls: dict[WorkerState, ThreadCall] = {}
 
+    def child_start_problem(self) -> str | None:
+        """Return why a child process that is needed does not start, or None. Thread-safe."""
+        processes = self.processes
+        return None if processes is None else processes.start_problem()
+
+    def waits_for_child(self, workers: list[WorkerState]) -> bool:
+        """Return whether the call of one of these workers waits for a free child process. Thread-safe."""
+        processes = self.processes
+        return processes is not None and not processes.waiting_workers.isdisjoint(workers)
+
     def in_thread(self, handler: Callable[..., Any], where: str, limited: bool = True) -> Runner:
         """Return a coroutine function that runs `handler` in a thread. `limited`: it counts against `threads`."""
         from .threads import ThreadRunner
