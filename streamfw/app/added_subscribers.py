@@ -59,8 +59,8 @@ class AddedSubscribers:
         self._pause_follower.poller.add(subscriber)
         self._reader_counts[_broker_and_name(subscriber)] += 1
         # A test's clock may stand still. So do not space out the fetches of subscribers that share their workers.
-        if self._is_test and (member := subscriber.pump.queue.quota_member) is not None:
-            member.quota.fetch_queue.pace = 0.0
+        if self._is_test and (quota_user := subscriber.pump.queue.quota_user) is not None:
+            quota_user.quota.fetch_queue.pace = 0.0
 
     async def open(self, subscribers: Sequence[BuiltSubscriber], with_backoff: bool) -> None:
         """Open and start added subscribers. `with_backoff`: wait for an unreachable server. Raises `BrokerError`."""

@@ -39,7 +39,7 @@ from streamfw.util.signal import Signal
 from streamfw.vocabulary.middleware import Call
 
 from .gate import Gate
-from .quota_member import QuotaMember
+from .quota_user import QuotaUser
 from .reservations import MAX_GATES_PER_REQUEST, Reservations
 from .worker_quota import WorkerQuota
 
@@ -125,17 +125,17 @@ class Limiter:
         self._all_back_at = -math.inf  # when the last deferred message is due again, by the monotonic clock
         self._uncounted_delay = 0.0  # the longest of their delays that `_all_back_at` does not include yet
         self.deadline = math.inf  # of a drain, by the loop's clock; no worker waits for a rate beyond it
-        self.member: QuotaMember | None = None  # set only for the subscription of a template
+        self.quota_user: QuotaUser | None = None  # set only for the subscription of a template
 
     def join_quota(self, quota: WorkerQuota) -> None:
         """Make each handler also wait for a worker of its template."""
-        self.member = QuotaMember(quota, self._wake_first_worker)
+        self.quota_user = QuotaUser(quota, self._wake_first_worker)
         self.only_named_keys = False
 
     @property
     def waits_for_quota(self) -> bool:
         """Whether the subscription waits for a worker of its template."""
-        return self.member is not None and self.member.is_waiting
+        return self.quota_user is not None and self.quota_user.is_waiting
 
     def caps_workers_at(self, workers: int) -> bool:
         """Return whether a limit for each process lets no more than `workers` handlers run, so more workers would not
@@ -378,8 +378,8 @@ class Limiter:
             self._waiting_workers.pop(signal, None)
             if self._waiting_workers:
                 self._wake_first_worker()
-            elif self.member is not None:
-                self.member.withdraw("limiter")  # No worker is left that needs a turn in the template's quota.
+            elif self.quota_user is not None:
+                self.quota_user.withdraw("limiter")  # No worker is left that needs a turn in the template's quota.
 
     async def _wait_in_queue(self, signal: Signal, message: Delivery | None, slot: WorkerState | None) -> bool:
         """Wait for each obstacle of a queued worker, and then pass its gates. Return False if the worker gives up.
@@ -393,7 +393,7 @@ class Limiter:
             now = clock()
             key = self._key_state_of(message)
             gates = self._gates if key is None else self._gates + key.gates
-            if not gates and self.member is None:
+            if not gates and self.quota_user is None:
                 return True  # No limit applies to this message.
 
             # The limits of its key. A worker never waits for them, because it could handle another key meanwhile.
@@ -414,7 +414,7 @@ class Limiter:
                 continue
 
             # The workers of the template.
-            if self.member is not None and not self.member.request_turn("limiter"):
+            if self.quota_user is not None and not self.quota_user.request_turn("limiter"):
                 await signal.wait()
                 continue
 
@@ -431,8 +431,8 @@ class Limiter:
 
     async def _wait_for_gates(self, signal: Signal, delay: float) -> None:
         """Wait `delay` seconds, or until the worker is woken. Other subscriptions may use its turn meanwhile."""
-        if self.member is not None:
-            self.member.withdraw("limiter")
+        if self.quota_user is not None:
+            self.quota_user.withdraw("limiter")
         if delay == math.inf:  # A handler must end first, or this process's share must grow.
             await signal.wait()
         else:
@@ -442,8 +442,8 @@ class Limiter:
         """Pass all gates at once, and let the next message of the key follow."""
         for gate in gates:
             gate.record_start(now)
-        if self.member is not None:
-            self.member.start_call()
+        if self.quota_user is not None:
+            self.quota_user.start_call()
         if key is not None:
             self._recent_starts.append(now)
             key.last_start_at = now
@@ -640,8 +640,8 @@ def with_limits(call: Call, limiter: Limiter, batch: bool) -> Call:
         worker.stop_clock()
         if not await limiter.acquire(single_message, worker):
             return NotYet(_INTERRUPTED_DELAY if batch else limiter.park(message))
-        member = limiter.member
-        started_at = 0.0 if member is None else member.last_start_at
+        quota_user = limiter.quota_user
+        started_at = 0.0 if quota_user is None else quota_user.last_start_at
         try:
             if not batch and message.lost:  # Its claim has ended during the wait, so another process may have it.
                 return NotYet(_INTERRUPTED_DELAY)
@@ -652,7 +652,7 @@ def with_limits(call: Call, limiter: Limiter, batch: bool) -> Call:
             # process.
             if worker.abandoned_thread is None:
                 limiter.release(single_message)
-            if member is not None:
-                member.finish_call(time.monotonic() - started_at)
+            if quota_user is not None:
+                quota_user.finish_call(time.monotonic() - started_at)
 
     return call_within_limits

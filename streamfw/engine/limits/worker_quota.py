@@ -1,11 +1,11 @@
 """Shares the `workers` of a template among its subscriptions.
 
 With `workers=4` and 1,000 subscriptions, still only 4 handlers may run at once. Each subscription has its own loop and
-worker tasks. Its `QuotaMember` requests a worker from the quota before a handler starts.
+worker tasks. Its `QuotaUser` requests a worker from the quota before a handler starts.
 
-A member is in the queue only once, however many of its messages wait. A free worker goes to the subscription with the
-fewest running handlers, and among equals to the one that has waited longest. It is then that member's turn. So neither
-many nor slow messages starve the others.
+Such a user of the quota is in the queue only once, however many of its messages wait. A free worker goes to the
+subscription with the fewest running handlers, and among equals to the one that has waited longest. It is then that
+user's turn. So neither many nor slow messages starve the others.
 
 The quota also computes the template's capacity. `FetchQueue` divides that among the subscriptions.
 """
@@ -33,7 +33,7 @@ _SATURATED_AFTER: Final = 0.3
 
 
 class Contender(Protocol):
-    """A subscription, as the quota sees it. `QuotaMember` implements the methods.
+    """A subscription, as the quota sees it. `QuotaUser` implements the methods.
 
     - `waiting_calls`: how many handler calls its fetched messages need.
     - `slots`: returns the states of its worker tasks.
@@ -54,43 +54,43 @@ class WorkerQuota:
     def __init__(self, size: int) -> None:
         self.free = size
         self.fetch_queue = FetchQueue(size, self.has_capacity)
-        self._running = Counter[Contender]()  # the number of running handlers, for each member that has any
-        self._queue: dict[Contender, None] = {}  # the members that wait for a worker, as an ordered set
+        self._running = Counter[Contender]()  # the number of running handlers, for each user that has any
+        self._queue: dict[Contender, None] = {}  # the users that wait for a worker, as an ordered set
         self._size = size
         self._last_start_at = -math.inf
         self._last_end_at = -math.inf
         self._mean_duration: float | None = None  # of a call, in seconds; None before the first has ended
 
-    def request_worker(self, member: Contender) -> bool:
-        """Join the queue, and return whether it is this member's turn."""
-        self._queue[member] = None
-        return len(self._queue) <= self.free or member in self._next_members()
+    def request_worker(self, user: Contender) -> bool:
+        """Join the queue, and return whether it is this user's turn."""
+        self._queue[user] = None
+        return len(self._queue) <= self.free or user in self._next_users()
 
-    def withdraw(self, member: Contender) -> None:
-        """Leave the queue, and offer the turn to the next members."""
-        if member in self._queue:
-            del self._queue[member]
+    def withdraw(self, user: Contender) -> None:
+        """Leave the queue, and offer the turn to the next users."""
+        if user in self._queue:
+            del self._queue[user]
             self._offer_turns()
 
-    def acquire_worker(self, member: Contender) -> None:
-        """Take a worker for one handler of the member whose turn it is."""
+    def acquire_worker(self, user: Contender) -> None:
+        """Take a worker for one handler of the user whose turn it is."""
         self.free -= 1
         self._last_start_at = time.monotonic()
-        self._running[member] += 1
-        self.withdraw(member)
+        self._running[user] += 1
+        self.withdraw(user)
 
-    def release_worker(self, member: Contender) -> None:
-        """Free the worker of a handler that has ended, and offer it to the next member."""
+    def release_worker(self, user: Contender) -> None:
+        """Free the worker of a handler that has ended, and offer it to the next user."""
         self.free += 1
         self._last_end_at = time.monotonic()
-        self._running[member] -= 1
-        if not self._running[member]:
-            del self._running[member]
+        self._running[user] -= 1
+        if not self._running[user]:
+            del self._running[user]
         self._offer_turns()
 
-    def running_of(self, member: Contender) -> int:
-        """Return the number of a member's running handlers."""
-        return self._running.get(member, 0)
+    def running_of(self, user: Contender) -> int:
+        """Return the number of a user's running handlers."""
+        return self._running.get(user, 0)
 
     @property
     def is_saturated(self) -> bool:
@@ -99,7 +99,7 @@ class WorkerQuota:
 
     def slots(self) -> list[WorkerState]:
         """Return the worker tasks of all subscriptions that have running handlers. Thread-safe."""
-        return [slot for member in list(self._running) for slot in member.slots()]
+        return [slot for user in list(self._running) for slot in user.slots()]
 
     def record_duration(self, seconds: float) -> None:
         """Record for how long a call has had its worker."""
@@ -133,21 +133,21 @@ class WorkerQuota:
         The result is never below `at_least`, so that a long queue need not be counted to its end.
         """
         remaining = self.free + self.calls_ahead
-        for member in self._queue:
-            remaining -= member.waiting_calls
+        for user in self._queue:
+            remaining -= user.waiting_calls
             if remaining <= at_least:
                 return at_least
         return remaining
 
-    def _next_members(self) -> list[Contender]:
-        """Return the members whose turn it is: one for each free worker. The fewest running handlers come first."""
+    def _next_users(self) -> list[Contender]:
+        """Return the users whose turn it is: one for each free worker. The fewest running handlers come first."""
         if not self.free:
             return []
-        # Only the head of a long queue is searched. It is long enough to include one member without a running handler
-        # for each free worker.
+        # Only the head of a long queue is searched. It is long enough to include one user without a running handler for
+        # each free worker.
         head = islice(self._queue, self.free + len(self._running))
         return nsmallest(self.free, head, key=self.running_of)
 
     def _offer_turns(self) -> None:
-        for member in self._next_members():
-            member.offer_turn()
+        for user in self._next_users():
+            user.offer_turn()

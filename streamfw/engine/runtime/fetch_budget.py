@@ -89,7 +89,7 @@ class FetchBudget:
         # Set if the pump's fetches are limited by the quota of its template. They are not if the user has set
         # `prefetch=`, which applies to each subscription. Nor are they if the source cannot take deliveries back,
         # because such a source has its messages anyway.
-        self.quota_member = queue.quota_member if self.can_release and plan.prefetch is None else None
+        self.quota_user = queue.quota_user if self.can_release and plan.prefetch is None else None
         self.in_flight = 0  # deliveries that were fetched and are not settled yet
         self.capacity_signal = Signal()  # the fetcher waits on it while it may fetch nothing
         self.block_reasons: set[BlockReason] = set()  # no fetch starts while there is one
@@ -179,8 +179,8 @@ class FetchBudget:
             if held:
                 self._report_held(held)
             return 0
-        if self.quota_member is not None:
-            return min(fetch_count, self.quota_member.fetch_allowance())
+        if self.quota_user is not None:
+            return min(fetch_count, self.quota_user.fetch_allowance())
         return fetch_count
 
     def _may_exceed_prefetch(self) -> bool:

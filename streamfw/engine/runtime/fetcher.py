@@ -218,8 +218,8 @@ class Fetcher:
         self._queue.put(batch)
         if self._parts.retry_queue.needs_backlog_message:  # Let one new message run among the due retries.
             self._parts.retry_queue.admit_fetched()
-        if self._queue.quota_member is not None:  # The pump shares its workers with other subscriptions.
-            self._queue.quota_member.record_fetch()
+        if self._queue.quota_user is not None:  # The pump shares its workers with other subscriptions.
+            self._queue.quota_user.record_fetch()
             self._schedule_early_check()  # The workers may be busy with other subscriptions.
 
     def _measure_bodies(self, batch: Sequence[Delivery]) -> None:

@@ -56,16 +56,16 @@ class PrefetchRelease:
         self._breaker.check()
         ready_count = len(self._queue.ready)
         surplus = self._budget.prefetch.surplus(ready_count)
-        quota_member = self._budget.quota_member
-        if quota_member is None:
+        quota_user = self._budget.quota_user
+        if quota_user is None:
             self._release_last(surplus)
             return
         # The pump shares its workers with other subscriptions, so their common quota decides how many messages go. Tell
         # the quota if some of them had to stay, and let it check whether this pump still needs its turn.
-        excess = quota_member.messages_to_release(surplus)
+        excess = quota_user.messages_to_release(surplus)
         self._release_last(excess)
-        quota_member.must_keep_ready = len(self._queue.ready) > ready_count - excess
-        quota_member.review_soon()
+        quota_user.must_keep_ready = len(self._queue.ready) > ready_count - excess
+        quota_user.review_soon()
 
     def release_unstarted(self) -> None:
         """Release the ready messages if no worker is idle, unless the subscriber sets ``prefetch=``.

@@ -195,9 +195,9 @@ class Pump:
             self.plan.limiter.open(self.lanes.end_delay, lambda: self.queue.ready, supervisor_of(self.source))
         if self.plan.streak is not None:  # The streak detects that every message fails.
             self.plan.streak.start(lambda: self.counters.acked)
-        if (quota_member := self.queue.quota_member) is not None:  # Workers are shared with other subscriptions.
+        if (quota_user := self.queue.quota_user) is not None:  # Workers are shared with other subscriptions.
             per_call = self.plan.batch.size if self.plan.batch else 1
-            quota_member.open(self.queue, per_call, self.budget.capacity_signal.set)
+            quota_user.open(self.queue, per_call, self.budget.capacity_signal.set)
         self.worker_pool.start()
         if self._crash_guard is not None:
             self._crash_guard.start()
@@ -247,8 +247,8 @@ class Pump:
             seconds_left = settle_deadline - asyncio.get_running_loop().time()
             await self._run_drain_step("flush", self.source.flush(settle_deadline), seconds_left + GRACE_SECONDS)
         # Step 4: give back the shares of workers and limits, close the source, and cancel the timers.
-        if self.queue.quota_member is not None:
-            self.queue.quota_member.close()
+        if self.queue.quota_user is not None:
+            self.queue.quota_user.close()
         if self.plan.limiter is not None:
             await self._run_drain_step("giving its rate back", self.plan.limiter.close(), GRACE_SECONDS)
         if self._crash_guard is not None:  # before the source lets other processes have the messages

@@ -125,8 +125,8 @@ class PumpController:
     @property
     def template_is_occupied(self) -> bool:
         """Whether the pump belongs to a template, and slow handlers have all workers of that template."""
-        quota_member = self._queue.quota_member
-        return quota_member is not None and quota_member.quota.is_saturated
+        quota_user = self._queue.quota_user
+        return quota_user is not None and quota_user.quota.is_saturated
 
     def reserve_workers(self, wake: Callable[[], object]) -> int:
         """Return the most workers that the next fetch may bring messages for.
@@ -134,9 +134,9 @@ class PumpController:
         A plain subscriber gets all its workers. A subscription of a template gets one at its turn, and otherwise none.
         `wake` is called at its turn.
         """
-        if self._queue.quota_member is None:
+        if self._queue.quota_user is None:
             return self._plan.workers
-        return int(self._queue.quota_member.reserve(wake))
+        return int(self._queue.quota_user.reserve(wake))
 
     def in_handler(self) -> bool:
         """Return whether the calling code runs for one of this pump's handlers."""

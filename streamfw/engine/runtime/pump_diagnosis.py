@@ -154,9 +154,9 @@ class PumpDiagnoser:
         worker = max(overdue, key=lambda candidate: candidate.ignores_cancellation)  # Prefer the worse case.
         seconds = self._plan.clock() - worker.started_at
         reason = f"a handler has run for {seconds:.0f} s and cannot be cancelled: message {worker.format_ids(3)}"
-        if (quota_member := self._parts.queue.quota_member) is not None:
+        if (quota_user := self._parts.queue.quota_user) is not None:
             # The workers of the whole template.
-            overdue = [other for other in quota_member.quota.slots() if _is_overdue(other)]
+            overdue = [other for other in quota_user.quota.slots() if _is_overdue(other)]
         diagnosis = Diagnosis("overdue", reason, not worker.ignores_cancellation and len(overdue) < self._plan.workers)
         # If the subscriber would still count as healthy, a problem of its source matters more.
         return (self._source_trouble() or diagnosis) if diagnosis.ok else diagnosis

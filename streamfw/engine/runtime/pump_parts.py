@@ -55,7 +55,7 @@ class PumpParts:
 
         # The lambdas refer to parts that are created further down.
         self.lanes = Lanes(lambda delivery: self.local_retries.requeue(delivery), plan.clock)
-        self.queue = ReadyQueue(self.lanes, None if plan.limiter is None else plan.limiter.member)
+        self.queue = ReadyQueue(self.lanes, None if plan.limiter is None else plan.limiter.quota_user)
         self.retry_queue = RetryQueue(self.queue)
         self.checks = StartChecks(plan, self.queue)
         self.settler = Settler(

@@ -27,7 +27,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 
 from streamfw.broker import Delivery
 from streamfw.contracts.worker_state import WorkerState
-from streamfw.engine.limits.quota_member import QuotaMember
+from streamfw.engine.limits.quota_user import QuotaUser
 from streamfw.util.signal import Signal
 
 from .key_lanes import Lanes
@@ -41,9 +41,9 @@ class ReadyQueue:
     back there, which saves a call per message.
     """
 
-    def __init__(self, lanes: Lanes, quota_member: QuotaMember | None) -> None:
+    def __init__(self, lanes: Lanes, quota_user: QuotaUser | None) -> None:
         self.lanes = lanes
-        self.quota_member = quota_member  # the share in a template's quota; None for a plain subscriber
+        self.quota_user = quota_user  # the share in a template's quota; None for a plain subscriber
         # The messages:
         self.ready: deque[Delivery] = deque()  # in the order in which they start
         self.paused_buffer: list[Delivery] = []  # empty unless the queue is paused
@@ -113,7 +113,7 @@ class ReadyQueue:
         """
         if worker.reserved:
             return worker.take_reserved()[0]
-        if self.quota_member is not None and self.ready and not self.request_turn():
+        if self.quota_user is not None and self.ready and not self.request_turn():
             return None
         while self.ready:
             message = self.ready.popleft()
@@ -149,10 +149,10 @@ class ReadyQueue:
 
     def request_turn(self) -> bool:
         """Join the template's queue for a worker, and return whether a message may be taken now."""
-        if self.quota_member is None:
+        if self.quota_user is None:
             return True
-        self.quota_member.review_soon()  # gives the turn up again if it stays unused
-        return self.quota_member.request_turn("pool")
+        self.quota_user.review_soon()  # gives the turn up again if it stays unused
+        return self.quota_user.request_turn("pool")
 
     # -- removing messages
 
@@ -265,7 +265,7 @@ class ReadyQueue:
         """Whether a worker is idle or lingers for more messages, and does not just wait for its template's quota."""
         if not self.idle_signals and not self.lingering:
             return False
-        return self.quota_member is None or not self.quota_member.is_waiting
+        return self.quota_user is None or not self.quota_user.is_waiting
 
     @property
     def is_starved(self) -> bool:
@@ -274,8 +274,8 @@ class ReadyQueue:
 
     async def wait_for_messages(self) -> None:
         """Wait as an idle worker until it is woken."""
-        if self.quota_member is not None:
-            self.quota_member.review_soon()
+        if self.quota_user is not None:
+            self.quota_user.review_soon()
         woken = Signal()
         self.idle_signals.append(woken)
         try:
@@ -297,7 +297,7 @@ class ReadyQueue:
         is needed.
         """
         while self.idle_signals and self.ready and not self.is_spare_waking:
-            if self.quota_member is not None and not self.quota_member.request_turn("pool"):
+            if self.quota_user is not None and not self.quota_user.request_turn("pool"):
                 return
             self.is_spare_waking = self.idle_signals.pop().set()  # False if nothing waits on that signal
 

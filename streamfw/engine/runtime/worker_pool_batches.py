@@ -82,7 +82,7 @@ class BatchWorkerPool(WorkerPool):
         initial_context = baseline_context()
         suspects = self.policy.suspects
         while True:
-            while not queue.ready or (queue.quota_member is not None and not queue.request_turn()):
+            while not queue.ready or (queue.quota_user is not None and not queue.request_turn()):
                 if queue.is_closed:
                     return
                 self.report_idle_worker()

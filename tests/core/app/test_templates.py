@@ -34,7 +34,7 @@ from streamfw import (
 )
 from streamfw.asyncapi import document_of
 from streamfw.contracts.supervisor import supervisor_of
-from streamfw.engine.limits.quota_member import QuotaMember
+from streamfw.engine.limits.quota_user import QuotaUser
 from streamfw.engine.limits.worker_quota import WorkerQuota
 from streamfw.errors import BrokerRefused, BrokerUnavailable, NotRunning
 from streamfw.inbox import Inbox
@@ -400,7 +400,7 @@ async def test_a_thousand_subscriptions_leave_no_task_object_or_metric(caplog):
 @given(st.integers(1, 3), st.lists(st.tuples(st.sampled_from(["ask", "end", "withdraw"]), st.integers(0, 3))))
 def test_a_crew_wakes_and_admits_those_with_the_fewest_handlers(size, steps):
     crew, running, line, woken = WorkerQuota(size), [], [], set()
-    members = [QuotaMember(crew, lambda number=number: woken.add(number)) for number in range(4)]
+    members = [QuotaUser(crew, lambda number=number: woken.add(number)) for number in range(4)]
 
     def due():
         return sorted(line, key=running.count)[: size - len(running)]

@@ -1,7 +1,7 @@
 """One subscription's use of the workers and of the fetch capacity that it shares with the others of its template.
 
 Together, the subscriptions of a template may run only its `workers` handlers at once. Each has its own pump, with a
-*pool* of worker tasks. `WorkerQuota` counts the running handlers of all of them, and a `QuotaMember` represents one
+*pool* of worker tasks. `WorkerQuota` counts the running handlers of all of them, and a `QuotaUser` represents one
 subscription there.
 
 The subscription has its turn when the quota has a free worker for it. Three of its parts can request that turn, and it
@@ -40,7 +40,7 @@ _RESERVATION_SECONDS: Final = 1.0  # how long a source keeps its place in the qu
 _BACKLOG_FETCH_SECONDS: Final = 0.5  # a fetch that takes longer has found no backlog, and has waited for new messages
 
 
-class MemberPool(Protocol):
+class SubscriptionPool(Protocol):
     """The worker tasks of one subscription."""
 
     ready: deque[Delivery]
@@ -50,7 +50,7 @@ class MemberPool(Protocol):
         """Wake a task if it is the subscription's turn. Return whether a ready message waits for a free task."""
 
 
-class QuotaMember:
+class QuotaUser:
     """One subscription in the quota of its template. It lasts as long as its limiter.
 
     It has a `pool` only while a pump runs. The pump sets `must_keep_ready` if some ready messages could not go back to
@@ -59,7 +59,7 @@ class QuotaMember:
 
     def __init__(self, quota: WorkerQuota, wake_limiter: Callable[[], None]) -> None:
         self.quota = quota
-        self.pool: MemberPool | None = None  # None while no pump runs
+        self.pool: SubscriptionPool | None = None  # None while no pump runs
         self.must_keep_ready = False
         self.last_start_at = -math.inf  # when its latest handler started, by the monotonic clock
         self._messages_per_call = 1  # the most messages in one call of the handler
@@ -76,7 +76,7 @@ class QuotaMember:
         self._worker_freed_at = -math.inf  # When it was admitted to fetch for a freed worker, by the loop's clock.
         self._is_owed_worker = False  # it has fetched for such a worker, and has not started a handler since
 
-    def open(self, pool: MemberPool, messages_per_call: int, wake_fetcher: Callable[[], object]) -> None:
+    def open(self, pool: SubscriptionPool, messages_per_call: int, wake_fetcher: Callable[[], object]) -> None:
         """Start with a new pump. `messages_per_call`: the most messages in one call of the handler."""
         self.pool = pool
         self._messages_per_call = messages_per_call
