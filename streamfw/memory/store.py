@@ -21,8 +21,8 @@ clock that agrees with the loop's timers.
 For an ordered subscriber, a key is *blocked* while one of its messages waits for a retry. Later messages of the key
 join the delayed heap with exactly the retry's due time. That equal time is how the code recognises them.
 
-A unique key belongs to its topic. It may have a *window*, a time after the publish during which the key stays taken
-even if its message is done.
+A unique key allows only one waiting message per topic and key. It may have a *window*, a time after the publish during
+which the key stays taken even if its message is done.
 
 No function here suspends while it changes data. Waiting means a future, which is resolved by a new message or by freed
 capacity.
