@@ -13,15 +13,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Self, cast
 
-from streamfw.broker import Delivery, Subscription
+from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.brokerkit.leases.source import SourceSettings
+from streamfw.brokerkit.leases.source import SourceSettings, TableSource
 from streamfw.brokerkit.leases.table import DONE, RowUpdate
-from streamfw.brokerkit.own_tables.row_locks import RowLockSource
+from streamfw.brokerkit.own_tables.reader import RowReader, RowSource, TableAccess
+from streamfw.brokerkit.own_tables.row_locks import RowLocks
 from streamfw.brokerkit.own_tables.rows import SkippedRows, TableRow
-from streamfw.brokerkit.own_tables.source import TableAccess
 from streamfw.brokerkit.sql.database import Session
 from streamfw.brokerkit.sql.rows import SqlRows
 from streamfw.brokerkit.sql.transactions import SqlUnit, UnitStore
@@ -105,54 +106,40 @@ class _ClaimTransaction:
         await self.transaction.close()
 
 
-class MySqlLockSource(RowLockSource):
-    """The source of one subscription that claims by row locks.
+def row_lock_source(
+    store: UnitStore,
+    database: MySqlDatabase,
+    subscription: Subscription,
+    rows: SqlRows,
+    access: TableAccess,
+    lease: float,
+    settings: Settings,
+) -> RowSource:
+    """Return the source of one subscription that claims by row locks.
 
     `rows` are the statements in `access`. `lease` is in seconds.
     """
+    opening = ("start transaction",)
+    closing = tuple[str, ...]()
+    # The server frees the locks of an idle session after `wait_timeout`. For a longer lease, raise that limit
+    # during the claim, and restore it afterwards.
+    if (idle_seconds := math.ceil(lease) + 1) > database.claim_pool.wait_timeout:
+        opening = (f"set wait_timeout = {idle_seconds}; {opening[0]}",)
+        closing = (f"set wait_timeout = {database.claim_pool.wait_timeout}",)
 
-    def __init__(
-        self,
-        store: UnitStore,
-        database: MySqlDatabase,
-        subscription: Subscription,
-        rows: SqlRows,
-        access: TableAccess,
-        lease: float,
-        settings: Settings,
-    ) -> None:
-        opening = ("start transaction",)
-        closing = tuple[str, ...]()
-        # The server frees the locks of an idle session after `wait_timeout`. For a longer lease, raise that limit
-        # during the claim, and restore it afterwards.
-        if (idle_seconds := math.ceil(lease) + 1) > database.claim_pool.wait_timeout:
-            opening = (f"set wait_timeout = {idle_seconds}; {opening[0]}",)
-            closing = (f"set wait_timeout = {database.claim_pool.wait_timeout}",)
+    def new_claim(on_lost: Callable[[], None]) -> _ClaimTransaction:
+        if subscription.transactional:
+            return _ClaimTransaction(rows, database.transaction(Terms()), on_lost)
+        return _ClaimTransaction(rows, LongTransaction(database.claim_pool, opening, closing), on_lost)
 
-        def new_claim(on_lost: Callable[[], None]) -> _ClaimTransaction:
-            if subscription.transactional:
-                return _ClaimTransaction(rows, database.transaction(Terms()), on_lost)
-            return _ClaimTransaction(rows, LongTransaction(database.claim_pool, opening, closing), on_lost)
-
+    def new_reader(source: RowSource) -> RowReader:
         max_claims = max_open_claims(subscription, settings.pool_size)
-        source_settings = SourceSettings(lease=lease, poll=settings.poll, max_body=store.queues.max_body)
-        super().__init__(store.owner, subscription, source_settings, access, new_claim, max_claims)
-        self.store = store
-        self.rows = rows
+        new_unit = partial(_RowLockUnit, store, rows)
+        # A snapshot does not show the locks of our own claims.
+        return RowLocks(source, access, new_claim, max_claims, new_unit, sees_locks=False).reader
 
-    def _rows_to_skip(self) -> SkippedRows:
-        """Also skip the rows that our own claims have locked, because a snapshot does not show those locks."""
-        locked_ids = [
-            row_id
-            for lock in self._claims.values()
-            for row_id in (*lock.rows, *[update.row.id for update in lock.updates])
-        ]
-        return {**dict.fromkeys(locked_ids), **super()._rows_to_skip()}
-
-    def transaction(self, deliveries: Sequence[Delivery]) -> SqlUnit:
-        """See `Source.transaction`. The handler runs in the transaction that locks its rows."""
-        self._check_open()
-        return _RowLockUnit(self, cast("Sequence[TableRow]", deliveries))
+    source_settings = SourceSettings(lease=lease, poll=settings.poll, max_body=store.queues.max_body)
+    return TableSource(store.owner, subscription, source_settings, new_reader)
 
 
 class _RowLockUnit(SqlUnit):
@@ -164,14 +151,16 @@ class _RowLockUnit(SqlUnit):
 
     open: HandlerTransaction  # the claim's transaction
 
-    def __init__(self, source: MySqlLockSource, rows: Sequence[TableRow]) -> None:
-        super().__init__(source.store.owner, source.store.database, source.store.queues)
-        claim = source.claim_of(rows[0])
+    def __init__(self, store: UnitStore, table: SqlRows, locks: RowLocks, rows: Sequence[TableRow]) -> None:
+        super().__init__(store.owner, store.database, store.queues)
+        claim = locks.claim_of(rows[0])
         # Refuse if the claim has ended, or if another call of the handler has already used its transaction.
         if claim is None or not claim.is_open or (locking := cast(_ClaimTransaction, claim.transaction)).has_handler:
-            source.leave_claim(rows)  # a claim serves one call of a handler, and would wait for these rows for ever
+            locks.leave_claim(rows)  # a claim serves one call of a handler, and would wait for these rows for ever
             raise LeaseLost(rows[0], "its claim had ended before its handler began")
-        self._source = source
+        self._source = locks.source
+        self._locks = locks
+        self._table = table
         self._rows = rows
         self._lock = claim
         locking.has_handler = True
@@ -191,7 +180,7 @@ class _RowLockUnit(SqlUnit):
         return self
 
     async def _finish_rows(self, session: Session) -> None:
-        await self._source.rows.acknowledge_in(session, self._rows)
+        await self._table.acknowledge_in(session, self._rows)
 
     async def _commit(self) -> None:
         await self.open.commit(self._finish_rows)
@@ -199,7 +188,7 @@ class _RowLockUnit(SqlUnit):
         # The commit has finished the handler's rows. Take them out of the claim, and end the claim, which has nothing
         # left to commit.
         self._source.record_committed([row_id for row_id in self._ids if self._lock.rows.pop(row_id, None)])
-        await self._source.end_without_commit(self._lock)
+        await self._locks.end_without_commit(self._lock)
 
     async def _close(self) -> None:
         """Undo the handler's writes unless they are committed. The rows stay locked if the transaction survives."""
@@ -213,7 +202,7 @@ class _RowLockUnit(SqlUnit):
             # The transaction has ended in the handler. The claim still takes the outcome, and writes it separately.
             pass
         except BaseException as error:
-            await self._source.end_without_commit(self._lock)
+            await self._locks.end_without_commit(self._lock)
             if not isinstance(error, BrokerError):
                 raise
         finally:

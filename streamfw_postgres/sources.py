@@ -1,6 +1,6 @@
 """`QueueSources`: opens the sources that claim rows, for a `PostgresConnection`, and keeps the list of the open ones.
 
-A source reads either the standard table or an own table. Its class depends on the form.
+A source reads either the standard table or an own table. Its parts depend on the form.
 
 Opening a source registers its group, starts it, and lets notifications wake it. Processes with the same subscriptions
 elect a leader, and only the leader reacts to notifications, so that one message does not cause a claim in every
@@ -21,13 +21,12 @@ from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.errors import BrokerRefused
 
 from .access import DatabaseAccess
+from .consume.batching import Batchers
 from .consume.host import SourceHost
 from .consume.polling import BurstTimer
-from .consume.queue_source import QueueSource
+from .consume.reader import QueueSource, lease_source
 from .consume.sibling_groups import register_siblings
 from .history.tables import HISTORY, KEEP_HISTORY_SQL
-from .lease.batching import Batchers
-from .lease.source import LeaseSource
 from .own_tables.opening import OwnTables
 from .publish.notifications import wake_address
 from .queue import DEFAULT_CLAIM_CONNECTIONS, Queue, form_of, history_of
@@ -37,7 +36,7 @@ from .subscription_checks import pool_mistakes, subscription_mistakes
 from .wakeups import Wakeups
 
 if TYPE_CHECKING:
-    from streamfw.brokerkit.own_tables.source import RowSource
+    from streamfw.brokerkit.own_tables.reader import RowSource
 
 
 _COPY_TIMEOUT_SECONDS: Final = 3600.0  # for copying the messages that were kept for the first groups of a name
@@ -149,19 +148,19 @@ class QueueSources:
         lease = float(queue.lease if queue.lease is not None else self._settings.lease)
         form = form_of(subscription, self._settings.form)
         if form == "rowlock":
-            from .rowlock.source import RowLockSource
+            from .rowlock.source import row_lock_source
 
             connections = queue.connections or DEFAULT_CLAIM_CONNECTIONS
-            return RowLockSource(self._host, subscription, consumer_id, lease, connections)
+            return row_lock_source(self._host, subscription, consumer_id, lease, connections)
         if form == "advisory":
             from .advisory.locks import LockSessionOptions
-            from .advisory.source import AdvisorySource
+            from .advisory.source import advisory_source
             from .rowlock.source import MIN_IDLE_TIMEOUT
 
             connect = self._access.database.connect_direct
             session = LockSessionOptions(connect, self._access.quick_pool, max(lease, MIN_IDLE_TIMEOUT))
-            return AdvisorySource(self._host, subscription, consumer_id, lease, session)
-        return LeaseSource(self._host, subscription, consumer_id, term_of(lease), self.batchers)
+            return advisory_source(self._host, subscription, consumer_id, lease, session)
+        return lease_source(self._host, subscription, consumer_id, term_of(lease), self.batchers)
 
     def forget(self, source: Neighbour) -> None:
         """Stop waking a source that was closed."""

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
 
 from streamfw.broker import REPLY_PREFIX, Connection, Health, Source, Subscription
+from streamfw.brokerkit.leases.source import TableSource
 from streamfw.contracts.administration import (
     Administration,
     DeadLetters,
@@ -38,8 +39,9 @@ from .admin.server_checks import require_usable
 from .client import RedisClient, Script
 from .consume.channel import Channel, ChannelSource
 from .consume.idle_groups import IdleGroups
+from .consume.pending_entries import ClaimedEntry
 from .consume.scripts import CREATE_GROUP, FIRST_GROUPS
-from .consume.source import StreamSource
+from .consume.source import stream_source
 from .consume.standby import StandbySources
 from .consume.watcher import StreamWatcher
 from .durability import Durability
@@ -79,7 +81,7 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
         self._idle_groups = IdleGroups(self._client, self._background_tasks, settings.poll)  # polls for idle sources
         # In a cluster, warns of another client's stream that has one of our names but lies in another slot.
         self._outside_streams = OutsideStreams(self._client, self._background_tasks) if self._client.cluster else None
-        self._sources: list[StreamSource | ChannelSource] = []  # the open ones
+        self._sources: list[TableSource[ClaimedEntry] | ChannelSource] = []  # the open ones
         self.closed = False
 
     async def begin(self) -> None:
@@ -156,11 +158,11 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
             raise BrokerRefused(mistake)
         if self._durability.loss is not None:  # a template's subscriptions come after the start
             await self._durability.check([subscription])
-        source: StreamSource | ChannelSource
+        source: TableSource[ClaimedEntry] | ChannelSource
         if isinstance(subscription.source, Channel):
             source = ChannelSource(self._client, subscription, self._settings.command_timeout, self.forget_source)
         else:
-            source = StreamSource(
+            source = stream_source(
                 self, self._client, self._watcher, self._standby, self._idle_groups, subscription, self._settings
             )
         self._sources.append(source)
@@ -169,9 +171,9 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
         except BaseException:
             await to_its_end(source.close())
             raise
-        if self._outside_streams is not None and isinstance(source, StreamSource):
+        if self._outside_streams is not None and isinstance(source, TableSource):
             self._outside_streams.check_names([subscription.name])
-        if isinstance(source, StreamSource) and subscription.ordered_by is not None:
+        if isinstance(source, TableSource) and subscription.ordered_by is not None:
             watch_discards(self._client, source)  # so that it drops held entries that an operator removes
         return source
 
@@ -187,7 +189,7 @@ class RedisConnection(Administration, Retrying, Discarding, Preflight, Connectio
     def notify_available(self, queue: str) -> None:
         """Wake the sources of a name in this process."""
         for source in self._sources:
-            if isinstance(source, StreamSource) and source.name == queue:
+            if isinstance(source, TableSource) and source.name == queue:
                 source.wake()
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:

@@ -1,4 +1,4 @@
-"""`AdvisoryClaimer`: claims rows of streamfw's queue table by taking advisory locks, and then reading the rows.
+"""`AdvisoryClaims`: claims rows of streamfw's queue table by taking advisory locks, and then reading the rows.
 
 With order by key, a claim locks the keys of the first rows, and continues with the keys that it has locked before. It
 skips a *busy* key: one that has many in-flight rows or waits for a retry. It also skips a key that the table
@@ -15,40 +15,33 @@ from collections.abc import Mapping, Sequence
 
 import asyncpg
 
-from streamfw.brokerkit.leases.claims import ClaimContext
 from streamfw.brokerkit.leases.rows import Claim, RowId
 from streamfw_postgres.consume.claim_cursors import ClaimCursors
-from streamfw_postgres.consume.claiming import Claimer
-from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.consume.group import QueueGroup
-from streamfw_postgres.consume.keyed_claims import KeyedClaims
+from streamfw_postgres.consume.reader import QueueSource
 
-from .locks import AdvisoryLocks
+from .locks import AdvisoryLocks, LockSessionOptions
 from .statements import AdvisoryStatements
 
 
-class AdvisoryClaimer(Claimer):
-    """A `Claimer` that takes advisory locks instead of leases, and knows which locks each row needs."""
+class AdvisoryClaims:
+    """The `LockClaims` of one source. It has the source's `locks`, and knows which of them each row needs."""
 
     def __init__(
-        self,
-        context: ClaimContext[PostgresDelivery],
-        group: QueueGroup,
-        cursors: ClaimCursors,
-        keyed_claims: KeyedClaims | None,
-        *,
-        locks: AdvisoryLocks,
-        sql: AdvisoryStatements,
+        self, source: QueueSource, group: QueueGroup, sql: AdvisoryStatements, session: LockSessionOptions
     ) -> None:
-        super().__init__(context, group, cursors, keyed_claims)
-        self._locks = locks
-        self._advisory_sql = sql
+        self._source = source
+        self._in_flight = source.in_flight
+        self._is_ordered = source.subscription.ordered_by is not None
+        self._group = group
+        self._sql = sql
+        self.locks = AdvisoryLocks(source, self._needed_locks, session)
         self._locks_by_row: dict[RowId, tuple[int | None, ...]] = {}  # the row's own lock, and that of its key or None
         self._retried_ids: set[RowId] = set()  # in-flight rows that were tried again in this process
         self._skipped_keys: set[str | None] = set()  # the busy keys that the last claim has skipped
         self._next_scan_at = 0.0  # monotonic time before which a scan that found nothing is not repeated
 
-    def needed_locks(self) -> list[int | None]:
+    def _needed_locks(self) -> list[int | None]:
         """Return the locks of the rows in flight."""
         return [lock for row_id in self._in_flight.rows for lock in self._locks_by_row.get(row_id, ())]
 
@@ -60,35 +53,37 @@ class AdvisoryClaimer(Claimer):
         """Return whether a key that the last claim has skipped is no longer busy."""
         return bool(self._skipped_keys) and not self._skipped_keys <= self._busy_keys()
 
-    async def _send_claim(self, limit: int, claim: Claim, max_inline_bytes: int) -> tuple[list[asyncpg.Record], bool]:
+    async def lock_and_read(
+        self, limit: int, claim: Claim, max_inline_bytes: int, cursors: ClaimCursors
+    ) -> tuple[list[asyncpg.Record], bool]:
         """Lock and read up to `limit` rows. Return them, and whether there may be more."""
         claim.token = 0  # an advisory claim writes no token
-        async with self._locks.exclusive_for_claim() as capacity:
+        async with self.locks.exclusive_for_claim() as capacity:
             if capacity <= 0:
-                self._locks.holder.make_room()
+                self._source.make_room()
                 return [], False
             self._locks_by_row = {
                 row_id: locks for row_id, locks in self._locks_by_row.items() if row_id in self._in_flight.rows
             }
-            rows_to_skip = {**dict.fromkeys(self._in_flight.rows), **self.rows_to_skip()}
+            rows_to_skip = {**dict.fromkeys(self._in_flight.rows), **self._source.rows_to_skip()}
 
             if self._is_ordered:
                 # A row may need two locks: its own and its key's.
                 ids = await self._lock_keys(min(limit, max(1, capacity // 2)), rows_to_skip)
-                read_sql = self._advisory_sql.read_ordered
+                read_sql = self._sql.read_ordered
                 may_have_more = True
             else:
                 row_limit = min(limit, capacity)
-                ranges = self._cursors.ranges(time.monotonic())
-                values = self.group.consumer, row_limit, list(rows_to_skip), *ranges
-                ids = self._record_locks(await self._locks.take_locks(self._advisory_sql.lock_rows, *values))
-                read_sql = self._advisory_sql.read
+                ranges = cursors.ranges(time.monotonic())
+                values = self._group.consumer, row_limit, list(rows_to_skip), *ranges
+                ids = self._record_locks(await self.locks.take_locks(self._sql.lock_rows, *values))
+                read_sql = self._sql.read
                 may_have_more = len(ids) == row_limit
             if not ids:
                 return [], False
 
             # Read with a new snapshot, because the last owner may have settled a row just before we got its lock.
-            return await self._locks.connection.fetch(read_sql, ids, max_inline_bytes), may_have_more
+            return await self.locks.connection.fetch(read_sql, ids, max_inline_bytes), may_have_more
 
     async def _lock_keys(self, limit: int, rows_to_skip: Mapping[RowId, str | None]) -> list[int]:
         """Lock the keys of the first rows, and those rows. Return the ids of the locked rows.
@@ -103,12 +98,12 @@ class AdvisoryClaimer(Claimer):
             and started_at < self._next_scan_at
             and self._skipped_keys == {row.key for row in self._in_flight.rows.values()} - {None}
         ):
-            self._locks.holder.wake(self._next_scan_at - started_at)
+            self._source.wake(self._next_scan_at - started_at)
             return []
         skipped_ids = set(rows_to_skip)
         skipped_keys = {*rows_to_skip.values(), *self._skipped_keys} - {None}
-        while records := await self._locks.take_locks(
-            self._advisory_sql.lock_keys, self.group.consumer, limit, skipped_ids, skipped_keys
+        while records := await self.locks.take_locks(
+            self._sql.lock_keys, self._group.consumer, limit, skipped_ids, skipped_keys
         ):
             if locked := self._record_locks(records):
                 return locked

@@ -16,14 +16,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import asyncpg
 
-from streamfw.broker import Subscription
+from streamfw.brokerkit.leases.locks import Locks
 from streamfw.brokerkit.leases.rows import LeasedDelivery, RowId, Version
+from streamfw.brokerkit.leases.source import TableSource
 from streamfw.brokerkit.leases.table import BACK, FailureType, RowUpdate, TableStatements
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerError
@@ -48,33 +49,18 @@ class LockSessionOptions(NamedTuple):
     idle_seconds: float  # the server ends the session after so long without a statement
 
 
-class LockHolder(Protocol):
-    """The source that the locks belong to."""
+class AdvisoryLocks[Row: LeasedDelivery](Locks[Row]):
+    """The advisory locks of one source, and their session. `needed_locks` returns the locks of the rows in flight."""
 
-    def needed_locks(self) -> Collection[int | None]:
-        """Return the locks of the rows in flight."""
-
-    def lose_all_rows(self) -> None:
-        """Treat all rows in flight as lost."""
-
-    def wake(self, after: float = 0.0) -> None:
-        """Claim now, or in `after` seconds."""
-
-    def make_room(self) -> None:
-        """Return the messages that wait in the process to the table, so that their locks become free."""
-
-    def notify_others(self) -> None:
-        """Wake the other subscribers of the queue."""
-
-
-class AdvisoryLocks:
-    """The advisory locks of one source, and their session."""
-
-    def __init__(self, holder: LockHolder, subscription: Subscription, options: LockSessionOptions) -> None:
+    def __init__(
+        self, source: TableSource[Row], needed_locks: Callable[[], Collection[int | None]], options: LockSessionOptions
+    ) -> None:
+        subscription = source.subscription
         name = subscription.name
         timeout = options.pool.timeout
         settings = options.pool.settings_for(timeout)
-        self.holder = holder
+        self._source = source
+        self._needed_locks = needed_locks
         self._connect = options.connect
         self._idle_seconds = options.idle_seconds
         self._max_locks = max(MAX_LOCKS, 2 * subscription.workers * (subscription.batch or 1))
@@ -89,7 +75,7 @@ class AdvisoryLocks:
         self._lock_counts: Counter[int] = Counter()  # by lock; a session can take a lock several times
         self._session_lock = asyncio.Lock()
         self._unlock_wanted = asyncio.Event()
-        self._tasks = supervisor_of(holder).child()
+        self._tasks = supervisor_of(source).child()
 
     async def _open_session(self, purpose: str, _: Mapping[str, str]) -> Session:
         """Open a session for `connection`, with our settings instead of those that it passes."""
@@ -103,7 +89,7 @@ class AdvisoryLocks:
         if self._session is not None and self._session.is_closed():
             self._session = None
             self._lock_counts.clear()
-            self.holder.lose_all_rows()
+            self._source.lose_all_rows()
 
     async def start(self) -> None:
         """Connect, and start to unlock in the background. Raises `BrokerError`, also behind a transaction pooler."""
@@ -114,7 +100,7 @@ class AdvisoryLocks:
     @property
     def is_full(self) -> bool:
         """Whether the in-flight rows need all the locks that the source may take."""
-        return len(set(self.holder.needed_locks()) - {None}) >= self._max_locks
+        return len(set(self._needed_locks()) - {None}) >= self._max_locks
 
     @asynccontextmanager
     async def exclusive(self) -> AsyncIterator[None]:
@@ -152,6 +138,10 @@ class AdvisoryLocks:
         self._lock_counts.update([record[0] for record in records if record[0] is not None])
         return records
 
+    def after_settling(self) -> None:
+        """Let the background task release the locks of the settled rows."""
+        self._unlock_wanted.set()
+
     def request_unlock(self, has_released_rows: bool = False) -> None:
         """Let the background task release the locks that are not needed any more.
 
@@ -165,7 +155,7 @@ class AdvisoryLocks:
 
         With `ping`, a session that has locks sends the statement even if there is nothing to release.
         """
-        needed = set(self.holder.needed_locks())
+        needed = set(self._needed_locks())
         kept = [lock for lock in self._lock_counts if lock in needed]
         surplus = [lock for lock in self._lock_counts if lock not in needed]
         if self._lock_counts.total() > len(self._lock_counts):  # some locks were taken more than once
@@ -176,10 +166,10 @@ class AdvisoryLocks:
             # If the session has ended meanwhile, `_lock_counts` is empty, and stays so.
             self._lock_counts = Counter([lock for lock in kept if lock in self._lock_counts])
             if was_full:
-                self.holder.wake()
+                self._source.wake()
         if self._has_released_rows:
             self._has_released_rows = False
-            self.holder.notify_others()
+            self._source.notify_others()
 
     async def ping(self) -> None:
         """Send a statement, so that the server does not end the session as idle. Raises `BrokerError`."""
@@ -219,7 +209,7 @@ class AdvisoryLockedTable[Row: LeasedDelivery]:
     for a table that cannot do that through `remove_late_successes`.
     """
 
-    def __init__(self, inner: TableStatements[Row], locks: AdvisoryLocks, acks_lost_rows: bool) -> None:
+    def __init__(self, inner: TableStatements[Row], locks: AdvisoryLocks[Row], acks_lost_rows: bool) -> None:
         self._inner = inner
         self._locks = locks
         self._acks_lost_rows = acks_lost_rows

@@ -1,4 +1,4 @@
-"""The SQL by which `AdvisorySource` claims and settles rows of streamfw's queue table.
+"""The SQL by which the advisory form claims and settles rows of streamfw's queue table.
 
 A claim by lease writes its token into each row. A claim by advisory locks writes nothing, and has the token 0. It takes
 two statements: one locks rows or keys, and one reads the locked rows.

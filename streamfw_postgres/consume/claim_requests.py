@@ -5,7 +5,7 @@ one statement.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import asyncpg
 
@@ -34,18 +34,3 @@ class ClaimRequest(NamedTuple):
     shards: int = 0
     member: int = 0
     deadline: float = 0.0
-
-
-class BatchedClaims(Protocol):
-    """A queue whose claims can be sent together with those of other queues. `BatchedQueue` implements it.
-
-    `claim` returns the claimed rows, or None if the caller must send the claim alone.
-    """
-
-    takes_claims: bool
-    """Whether the source has decided to batch its next claim."""
-
-    @property
-    def is_open(self) -> bool: ...
-
-    async def claim(self, request: ClaimRequest) -> list[Record] | None: ...

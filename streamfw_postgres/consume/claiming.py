@@ -1,7 +1,7 @@
 """`Claimer`: claims rows of streamfw's queue table by lease, and turns them into deliveries.
 
-`QueueSource` has one `Claimer`, which also sends its ticks and moves its cursors, in every form. The advisory form uses
-a subclass. The row lock form claims through it only the rows that need a lease.
+`QueueReader` has one `Claimer`, which also sends its ticks and moves its cursors, in every form. The advisory form
+gives it `LockClaims`. The row lock form claims through it only the rows that need a lease.
 
 A claim writes its token and an expiry into the rows. It is sent in one of three ways (`_send_claim`): by `KeyedClaims`
 if each key belongs to one process, together with the claims of other queues, or alone.
@@ -16,28 +16,29 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from operator import attrgetter
-from typing import cast
+from typing import Protocol, cast
 
 import asyncpg
 
-from streamfw.brokerkit.leases.claims import ClaimContext, Claims
 from streamfw.brokerkit.leases.lock_waiters import QueueEntry, QueuePosition
-from streamfw.brokerkit.leases.rows import Claim
+from streamfw.brokerkit.leases.rows import Claim, RowId
+from streamfw.brokerkit.leases.source import TableSource
 from streamfw.brokerkit.leases.table import BACK
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.headers import REPLY_TO_MARKER
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
+from .batching import BatchedQueue
 from .claim_cursors import ClaimCursors
 from .claim_deadlines import ClaimDeadlines
-from .claim_requests import BatchedClaims, ClaimRequest, Record
+from .claim_requests import ClaimRequest, Record
 from .deliveries import PostgresDelivery
 from .group import QueueGroup
 from .keyed_claims import KeyedClaims
 from .statements import ABOVE_ALL_PRIORITIES, MAX_DUE_PER_TICK
 from .timing import TickFindings
 
-__all__ = ["Claimer", "by_priority"]
+__all__ = ["Claimer", "LockClaims", "by_priority"]
 
 _by_id = attrgetter("id")
 by_priority = attrgetter("priority", "id")
@@ -46,36 +47,54 @@ by_priority = attrgetter("priority", "id")
 _RESTART_TURNS_ABOVE = FIRST_TURN + 2**28
 
 
-class Claimer(Claims[PostgresDelivery]):
-    """Claims rows for one source, on one connection, one claim at a time.
+class LockClaims(Protocol):
+    """Claims that take advisory locks in place of leases. `AdvisoryClaims` implements it."""
+
+    async def lock_and_read(
+        self, limit: int, claim: Claim, max_inline_bytes: int, cursors: ClaimCursors
+    ) -> tuple[Sequence[Record], bool]:
+        """Lock and read up to `limit` rows. Return them, and whether there may be more."""
+
+    def record_retry(self, row_id: RowId) -> None:
+        """Record that a row waits for its retry in this process, which makes its key busy."""
+
+    def has_freed_key(self) -> bool:
+        """Return whether a key that the last claim has skipped is no longer busy."""
+
+
+class Claimer:
+    """The `ClaimStatements` and `WaiterStatements` of one source. It sends them on one connection, one at a time.
 
     - `keyed_claims`: sends the claims if each key belongs to one process.
     - `batched`: sends claims together with those of other queues.
-    - `leaves_waiters`: rows whose key names a lock that is taken stay in the table.
+    - `lock_claims`: sends all claims in the advisory form.
     - `fold_journal`: counts the deliveries of abandoned claims, in a form that keeps a journal of them.
     """
 
     def __init__(
         self,
-        context: ClaimContext[PostgresDelivery],
+        source: TableSource[PostgresDelivery],
         group: QueueGroup,
         cursors: ClaimCursors,
         keyed_claims: KeyedClaims | None,
-        *,
-        batched: BatchedClaims | None = None,
-        leaves_waiters: bool = False,
-        fold_journal: Callable[[], Awaitable[None]] | None = None,
+        batched: BatchedQueue | None,
+        lock_claims: LockClaims | None,
+        fold_journal: Callable[[], Awaitable[None]] | None,
     ) -> None:
-        super().__init__(context, waiter_table=self if leaves_waiters else None)
+        self._source = source
+        self._name = source.name
+        self._lease = source.settings.lease
+        self.rows_to_skip = source.rows_to_skip
         self.group = group
         self._connection = group.claim_connection
         self._sql = group.sql
-        self._deadlines = ClaimDeadlines(group.claim_connection, context.lease)
+        self._deadlines = ClaimDeadlines(group.claim_connection, self._lease)
         self._cursors = cursors
         self.keyed_claims = keyed_claims
         self._batched = batched
+        self._lock_claims = lock_claims
         self.fold_journal = fold_journal
-        self._is_ordered = context.subscription.ordered_by is not None
+        self._is_ordered = source.subscription.ordered_by is not None
         self.last_turn = FIRST_TURN
         """The turn of the last row that was claimed since the last tick, in a fair queue."""
 
@@ -83,6 +102,11 @@ class Claimer(Claims[PostgresDelivery]):
     def last_duration(self) -> float:
         """How many seconds the last statement took."""
         return self._connection.last_duration
+
+    @property
+    def has_rows_in_flight(self) -> bool:
+        """True while claimed rows are not settled."""
+        return bool(self._source.in_flight.rows)
 
     async def scan(self, connection: DedicatedConnection | None = None) -> asyncpg.Record:
         """Send a full tick: make due rows available, and find the lowest available ids from the beginning of the queue.
@@ -115,7 +139,7 @@ class Claimer(Claims[PostgresDelivery]):
             priorities, *extra_columns
         )
         # Whether an empty tick shows that a claim would be empty too.
-        replaces_claim = self.keyed_claims is None and not self.in_crash_recovery
+        replaces_claim = self.keyed_claims is None and not self._source.claims.in_crash_recovery
         return TickFindings(
             should_claim=keys_need_claim or bool(priorities),
             has_ready_rows=bool(priorities),
@@ -138,7 +162,8 @@ class Claimer(Claims[PostgresDelivery]):
             await self._connection.fetch(self._sql.restart_turns, self.group.consumer)
             self._cursors.clear()
 
-    async def _claim_rows(self, limit: int, max_inline_bytes: int, claim: Claim) -> tuple[list[PostgresDelivery], bool]:
+    async def claim_rows(self, limit: int, max_inline_bytes: int, claim: Claim) -> tuple[list[PostgresDelivery], bool]:
+        """See `ClaimStatements.claim_rows`."""
         rows, may_have_more = await self._send_claim(limit, claim, max_inline_bytes)
         if not rows:
             if not may_have_more:
@@ -197,7 +222,7 @@ class Claimer(Claims[PostgresDelivery]):
         """See `WaiterStatements.other_priority`."""
         return self._cursors.other_priority()
 
-    async def _release_unseen(self, claim: Claim) -> int:
+    async def release_unseen(self, claim: Claim) -> int:
         """Release the rows that a claim has leased although its reply was lost, and return their number."""
         if not self._sql.uses_leases:
             return 0
@@ -205,13 +230,13 @@ class Claimer(Claims[PostgresDelivery]):
             self._sql.release_unseen, self.group.consumer, claim.token, list(self.rows_to_skip())
         )
         for priority, row_id in rows:
-            self._outcomes.record_returned(priority, row_id, BACK, 0.0)
+            self._source.outcomes.record_returned(priority, row_id, BACK, 0.0)
         return len(rows)
 
-    async def _filter_deliverable(self, batch: list[PostgresDelivery]) -> list[PostgresDelivery]:
+    async def filter_deliverable(self, batch: list[PostgresDelivery]) -> list[PostgresDelivery]:
         """Return the batch, or release it and return nothing if it would overtake earlier rows of its keys."""
         if self.keyed_claims is not None and await self.keyed_claims.mend_misplaced_turns(batch):
-            await self.release(batch)
+            await self._source.claims.release(batch)
             return []
         return batch
 
@@ -235,6 +260,8 @@ class Claimer(Claims[PostgresDelivery]):
 
     async def _send_claim(self, limit: int, claim: Claim, max_inline_bytes: int) -> tuple[Sequence[Record], bool]:
         """Claim up to `limit` rows. Return them, and whether there may be more even if these are none."""
+        if self._lock_claims is not None:
+            return await self._lock_claims.lock_and_read(limit, claim, max_inline_bytes, self._cursors)
         rows_to_skip = cast("Mapping[int, str | None]", self.rows_to_skip())
         batched = None
         if self._batched is not None and self._batched.takes_claims and not rows_to_skip:  # it takes no ids to skip
@@ -257,7 +284,7 @@ class Claimer(Claims[PostgresDelivery]):
         return await self._deadlines.fetch(self._sql.claim, *arguments, *ranges, list(ids_to_skip))
 
     async def _claim_with_other_queues(
-        self, batched: BatchedClaims, limit: int, claim: Claim, max_inline_bytes: int
+        self, batched: BatchedQueue, limit: int, claim: Claim, max_inline_bytes: int
     ) -> tuple[Sequence[Record], bool] | None:
         """Claim in a shared statement. Return the result of `_send_claim`, or None if the claim must be sent alone."""
         request = ClaimRequest(
@@ -267,7 +294,7 @@ class Claimer(Claims[PostgresDelivery]):
             lease=self._lease,
             max_inline_bytes=max_inline_bytes,
             deadline=time.time() + self._deadlines.deadline_offset,
-            open_tokens=self._in_flight.tokens(),
+            open_tokens=self._source.in_flight.tokens(),
         )
         rows = await batched.claim(request)
         if rows is not None:
@@ -286,12 +313,12 @@ class Claimer(Claims[PostgresDelivery]):
         claim: Claim,
         max_inline_bytes: int,
         rows_to_skip: Mapping[int, str | None],
-        batched: BatchedClaims | None,
+        batched: BatchedQueue | None,
     ) -> tuple[Sequence[Record], bool]:
         """Claim rows of the keys that this process owns. `KeyedClaims` decides whether it uses `batched`."""
         request = ClaimRequest(self.group.consumer, limit, claim.token, self._lease, max_inline_bytes)
         member = keyed_claims.member_token
         result = await keyed_claims.claim_rows(request, rows_to_skip, batched)
         if keyed_claims.member_token != member:  # the shards were lost, so the reply was dropped
-            self.in_doubt.record(claim)  # it may have leased rows, which must be released
+            self._source.claims.in_doubt.record(claim)  # it may have leased rows, which must be released
         return result

@@ -1,7 +1,7 @@
 """Reads the rows that a source should have claimed by now, without claiming them.
 
 Health uses them to detect a stalled subscriber. So the query does not use the cursors or any other state of the claims.
-`QueueSource` supplies `DueMessages` as its `DueRowReader`.
+`QueueReader` supplies `DueMessages` as its `DueRowReader`.
 
 A ``consumer`` is the id of a group. *Shards* are the shares of the keys that this process owns, one bit each. A row of
 ``held_key`` stops a key until its retry is due.

@@ -37,7 +37,7 @@ class QueueGroup:
 
     - `host`: the broker's connection.
     - `consumer`: the current id of the group. Only `register` changes it. The member's row, the journal of row locks
-      and the advisory form's holder of keys keep a copy, which `_register` of their source updates.
+      and the advisory form's holder of keys keep a copy, which `QueueReader.register` updates.
     - `sql`: the statements. The default is those that claim by lease.
     - `claim_connection`, `settle_connection`: each borrows a session of the host's pool for each call.
     """
@@ -56,7 +56,7 @@ class QueueGroup:
         name = subscription.name
         self.settle_connection = SharedConnection(f"settling for {name!r}", host.sessions, lock_wait=LOCK_TIMEOUT)
         self.claim_connection = host.shared(f"claiming from {name!r}")
-        # When `record_seen_if_due` has work, by the loop's clock.
+        # When `record_seen` is due, by the loop's clock.
         self.record_seen_at = host.upkeep.next_aligned_time(asyncio.get_running_loop().time(), _SEEN_INTERVAL_SECONDS)
 
     async def register(self) -> None:
@@ -66,14 +66,12 @@ class QueueGroup:
             self.sql.register_group, subscription.name, subscription.group
         )
 
-    async def record_seen_if_due(self, register: Callable[[], Awaitable[None]]) -> None:
-        """Record once per minute that this group is read, and for how many days its history must be kept.
+    async def record_seen(self, register: Callable[[], Awaitable[None]]) -> None:
+        """Record that this group is read, and for how many days its history must be kept.
 
         If the group was removed meanwhile, call the argument `register`, by which the source starts over.
         """
         now = asyncio.get_running_loop().time()
-        if now < self.record_seen_at:
-            return
         self.record_seen_at = self.host.upkeep.next_aligned_time(now, _SEEN_INTERVAL_SECONDS)
         if not await self.host.upkeep.record_seen(self.consumer, self.subscription.group):
             log.warning("%r was forgotten while it runs, and is registered again", self.subscription)

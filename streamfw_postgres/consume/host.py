@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from streamfw.brokerkit.leases.source import SourceOwner
+from streamfw.brokerkit.leases.source import SourceOwner, SourceSettings
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 from streamfw_postgres.sessions.pool import HandlerPool
@@ -20,7 +20,7 @@ from .maintenance import SourceMaintenance
 from .polling import Poller
 from .statements import Statements
 
-__all__ = ["PublishesInTransaction", "SourceHost"]
+__all__ = ["PublishesInTransaction", "SourceHost", "source_settings"]
 
 
 class PublishesInTransaction(Protocol):
@@ -70,3 +70,8 @@ class SourceHost(SourceOwner, Protocol):
 
     def transaction_publisher(self) -> PublishesInTransaction:
         """Return a publisher for one handler's transaction."""
+
+
+def source_settings(host: SourceHost, lease: float) -> SourceSettings:
+    """Return the settings of a source whose claims are valid for `lease` seconds without a renewal."""
+    return SourceSettings(lease=lease, poll=host.settings.poll, max_body=host.settings.max_body)

@@ -26,7 +26,8 @@ from streamfw.brokerkit.leases.rows import OpenRows
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-from .claim_requests import BatchedClaims, ClaimRequest, Record
+from .batching import BatchedQueue
+from .claim_requests import ClaimRequest, Record
 from .deliveries import PostgresDelivery
 from .group import QueueGroup
 from .keyed_starts import ClaimReport, KeyedCursors
@@ -63,7 +64,7 @@ class KeyedClaims:
         return self._member_row.token
 
     async def claim_rows(
-        self, request: ClaimRequest, rows_to_skip: Mapping[int, str | None], batched: BatchedClaims | None
+        self, request: ClaimRequest, rows_to_skip: Mapping[int, str | None], batched: BatchedQueue | None
     ) -> tuple[Sequence[Record], bool]:
         """Claim once, except for the ids and keys in `rows_to_skip`. Return the rows, and whether there may be more."""
         counts = self._count_rows_by_key()

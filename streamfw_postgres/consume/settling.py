@@ -11,8 +11,7 @@ key: a row of ``held_key`` stops the key until the retry is due.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Collection, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Collection, Mapping, Sequence
 
 from streamfw.brokerkit.ages import due_since
 from streamfw.brokerkit.leases.rows import RowId, Version
@@ -23,19 +22,10 @@ from streamfw_postgres.errors import is_lock_timeout
 from streamfw_postgres.schema import headers
 from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 
+from .batching import BatchedQueue
 from .deliveries import PostgresDelivery
 from .group import QueueGroup
 from .member_row import MemberKey
-
-
-class BatchedAcks(Protocol):
-    """A queue whose acknowledgements can be sent together with claims. `BatchedQueue` implements it."""
-
-    takes_acks: bool
-    """Whether the source has decided to batch its next acknowledgements."""
-
-    def acknowledge(self, rows: Sequence[PostgresDelivery], fence: tuple[int, ...]) -> Awaitable[int | None]:
-        """Delete the rows, and return how many were deleted. Return None if the caller must do that itself."""
 
 
 class MessageTable:
@@ -54,7 +44,7 @@ class MessageTable:
         lease: float,
         *,
         connection: DedicatedConnection | None = None,
-        batched: BatchedAcks | None = None,
+        batched: BatchedQueue | None = None,
         key_holder: MemberKey | None = None,
     ) -> None:
         self._connection = connection or group.settle_connection

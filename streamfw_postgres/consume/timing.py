@@ -14,7 +14,7 @@ per notification is enough. Notifications are only hints, so each queue is also 
 - A busy source sends a *tick* (`queue_scanner`). It makes due rows available, and finds rows that lie before the
   cursors from which claims read. A known due time brings the tick forward.
 - After a tick that finds nothing, the source *relies on the poller*, and sends no ticks. One *poll* (`polling`) checks
-  all such idle queues of the process. A finding causes a tick and a claim. A *batched* claim (`lease.batching`), which
+  all such idle queues of the process. A finding causes a tick and a claim. A *batched* claim (`batching`), which
   shares a statement with other queues, needs no tick, because it reads its queue from the start.
 
 The state answers three separate questions. These events change the answers:

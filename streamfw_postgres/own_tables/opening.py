@@ -36,7 +36,7 @@ from .names import has_standard_queue, record_name
 from .sql import TableSql, embeddable
 
 if TYPE_CHECKING:
-    from streamfw.brokerkit.own_tables.source import RowSource
+    from streamfw.brokerkit.own_tables.reader import RowSource
 
     from .rows import OwnRows
 
@@ -154,7 +154,7 @@ class OwnTables:
         from streamfw_postgres.advisory.locks import LockSessionOptions
         from streamfw_postgres.rowlock.source import MIN_IDLE_TIMEOUT
 
-        from .sources import OwnAdvisorySource, OwnLeaseSource, OwnLockSource
+        from .sources import advisory_source, lease_source, row_lock_source
 
         own_rows = await self.register(subscription, table)
         host = self._host
@@ -163,12 +163,12 @@ class OwnTables:
         term = term_of(lease)
         idle_timeout = max(lease, MIN_IDLE_TIMEOUT)
         if table.form == "lease":
-            return OwnLeaseSource(host, subscription, own_rows, term)
+            return lease_source(host, subscription, own_rows, term)
         if table.form == "rowlock":
             max_claims = max_open_claims(subscription, settings.pool_size)
-            return OwnLockSource(host, subscription, own_rows, term, idle_timeout, self.sessions, max_claims)
+            return row_lock_source(host, subscription, own_rows, term, idle_timeout, self.sessions, max_claims)
         session = LockSessionOptions(self._database.connect_direct, self.sessions, idle_timeout)
-        return OwnAdvisorySource(host, subscription, own_rows, term, session)
+        return advisory_source(host, subscription, own_rows, term, session)
 
     async def _read_body_columns(self, connection: SharedConnection, sql: TableSql, decoder: object) -> dict[str, str]:
         """Return the columns of the body, with their types. Those that the handler ignores are not read."""

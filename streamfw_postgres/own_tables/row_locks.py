@@ -5,7 +5,7 @@ In the row lock form, a claim is an open transaction: it begins, locks rows with
 outcomes. If the process dies, the server rolls back, and the rows are free again.
 
 `SessionLocking` is for ordinary handlers, and `HandlerLocking` for handlers that run inside this transaction. Both
-implement `ClaimTransaction`, which `RowLockSource` drives.
+implement `ClaimTransaction`, which `RowLocks` drives.
 """
 
 from __future__ import annotations

@@ -16,8 +16,8 @@ from collections.abc import Sequence
 import asyncpg
 
 from streamfw.brokerkit.leases.lock_watch import LockWatch
+from streamfw.brokerkit.own_tables.reader import RowSource
 from streamfw.brokerkit.own_tables.rows import TableRow
-from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.errors import LeaseLost
 from streamfw_postgres.consume.host import SourceHost
 from streamfw_postgres.consume.settling_transaction import SettlingTransaction
@@ -30,7 +30,6 @@ class RowTransaction(SettlingTransaction[TableRow]):
     """A handler's transaction that also settles the handler's rows."""
 
     _writes_after_handler = True
-    _source: RowSource
 
     def __init__(self, host: SourceHost, source: RowSource, settling: SettleSql, rows: Sequence[TableRow]) -> None:
         super().__init__(source, host.pool, host.transaction_publisher(), rows)

@@ -12,13 +12,13 @@ import time
 
 import asyncpg
 
-from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.claims import Claimed
 from streamfw.errors import BrokerUnavailable
 from streamfw_postgres.consume.claim_cursors import ClaimCursors
 from streamfw_postgres.consume.claiming import Claimer, by_priority
 from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.consume.host import SourceHost
+from streamfw_postgres.consume.reader import QueueSource
 from streamfw_postgres.schema.headers import REPLY_TO_MARKER
 
 from .attempt_journal import AttemptJournal, entry_token
@@ -37,7 +37,7 @@ _TRANSACTION = 9
 class RowLocker:
     """Makes the claims of one source.
 
-    - `claimer`: makes the source's claims by lease. Both kinds of claim share its size estimates and its rows to skip.
+    - `claimer`: makes the source's claims by lease. Both kinds of claim move its cursors.
     - `range_starts`: the positions in the queue's index at which claims start.
     - `is_for_handlers`: each handler runs in the transaction that locks its row, so each claim has one row.
     """
@@ -45,13 +45,15 @@ class RowLocker:
     def __init__(
         self,
         host: SourceHost,
-        subscription: Subscription,
+        source: QueueSource,
         sql: LockStatements,
         open_claims: OpenClaims,
         claimer: Claimer,
         range_starts: ClaimCursors,
     ) -> None:
+        subscription = source.subscription
         self._host = host
+        self._source = source
         self._subscription = subscription
         self.sql = sql
         self._open_claims = open_claims
@@ -107,7 +109,7 @@ class RowLocker:
 
         Rows that are not delivered are released. Return None if some of them need a lease.
         """
-        row_limit, max_body = self._claimer.budget(limit, max_bytes)
+        row_limit, max_body = self._source.claims.budget(limit, max_bytes)
         journal = self._open_claims.journal
         claim = LockedClaim(holder, time.monotonic() + holder.idle_timeout)
         holder.claim = claim
@@ -130,7 +132,7 @@ class RowLocker:
                 # The usual case: the claim stays open while the handlers run.
                 batch = self._to_deliveries(rows, claim)
                 self._open_claims.add(claim, batch)
-                self._claimer.update_body_estimate(batch)
+                self._source.claims.update_body_estimate(batch)
                 self._claimer.claimed(batch, {delivery.priority for delivery in batch}, len(batch) == row_limit)
                 return Claimed(batch, is_last=len(batch) < row_limit)
         except BaseException as error:
@@ -157,7 +159,7 @@ class RowLocker:
     async def _lock_rows(self, holder: ClaimConnection, limit: int, max_body: int) -> list[asyncpg.Record]:
         sql = self.sql.claim if self._open_claims.journal is None else self.sql.claim_for_journal
         now = asyncio.get_running_loop().time()
-        skipped_ids = list(self._claimer.rows_to_skip())
+        skipped_ids = list(self._source.rows_to_skip())
         return await holder.fetch(
             sql, self._claimer.group.consumer, limit, max_body, *self._range_starts.ranges(now), skipped_ids
         )

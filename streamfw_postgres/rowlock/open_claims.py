@@ -20,14 +20,13 @@ from collections.abc import Callable, Sequence
 from typing import cast
 
 from streamfw.broker import Settlement
-from streamfw.brokerkit.leases.outcome_writer import OutcomeWriter, lease_lost
+from streamfw.brokerkit.leases.outcome_writer import lease_lost
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import TableSource
 from streamfw.brokerkit.leases.table import BACK, DEFER, DONE, RETRY, update_for_outcome
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerError, SettleError
 from streamfw.outcome import ACK, RELEASE
-from streamfw_postgres.consume.claiming import Claimer
 from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.consume.settling import MessageTable
 from streamfw_postgres.queue import MAX_ROWLOCK_CLAIM_SECONDS, history_of
@@ -50,9 +49,7 @@ class OpenClaims:
     """The open `claims` of one source, and its `connections` for them.
 
     - `committer`: writes a claim's outcomes. Its `journal` counts the deliveries of claims that were never committed.
-    - `claimer`: makes the source's claims by lease, and is told when rows become free.
     - `messages`: encodes headers and classifies errors for the queue table.
-    - `outcomes`: settles rows that have a lease.
     - `on_locks_lost`: is called after a lost claim.
     """
 
@@ -60,15 +57,11 @@ class OpenClaims:
         self,
         source: TableSource[PostgresDelivery],
         committer: ClaimCommit,
-        claimer: Claimer,
         messages: MessageTable,
-        outcomes: OutcomeWriter[PostgresDelivery],
         on_locks_lost: Callable[[], None],
     ) -> None:
         self._source = source
-        self._claimer = claimer
         self._messages = messages
-        self._outcomes = outcomes
         self._on_locks_lost = on_locks_lost
         self._commit_tasks = supervisor_of(source).child()
         self.committer = committer
@@ -160,8 +153,8 @@ class OpenClaims:
                     continue
             leased.append(settlement)
         if leased:
-            errors += await self._outcomes.settle(leased)
-        return [*errors, *await self._outcomes.settle_late_successes(handled)]
+            errors += await self._source.outcomes.settle(leased)
+        return [*errors, *await self._source.outcomes.settle_late_successes(handled)]
 
     def _commit_if_open(self, claim: LockedClaim) -> None:
         if claim.is_open:
@@ -197,7 +190,7 @@ class OpenClaims:
             self._after_commit(claim, lease, unfinished)
         finally:
             self.mark_ended(claim)
-        self._claimer.on_released()
+        self._source.wake_for_returned()
         if unfinished or not self.connections.is_busy:
             await self.connections.end_idle_transactions()
 
@@ -214,7 +207,7 @@ class OpenClaims:
         if not error.transient:
             self.committer.refusal = error
         if lease is not None and self._messages.classify_error(error) == "cut":
-            self._claimer.in_doubt.record(lease)
+            self._source.claims.in_doubt.record(lease)
         self.lose(claim)
 
     def _after_commit(self, claim: LockedClaim, lease: Claim | None, unfinished: list[PostgresDelivery]) -> None:
@@ -229,7 +222,7 @@ class OpenClaims:
                 # The row may be stored with a later due time, even if the delay is over by now. A delay above 0 makes
                 # the source scan the queue for it.
                 delay = max(0.001, row.remaining_delay(asyncio.get_running_loop().time())) if row.after else 0.0
-                self._outcomes.record_returned(row.priority, row.id, row.kind, delay)
+                self._source.outcomes.record_returned(row.priority, row.id, row.kind, delay)
         self.on_committed(claim)
 
     def on_committed(self, claim: LockedClaim) -> None:
@@ -253,8 +246,8 @@ class OpenClaims:
             return
         unfinished = self._unfinished_rows(claim)
         # The acknowledgements were never committed. Remember them, so that these messages need not be handled again.
-        if self._outcomes.accepts_late_success:
-            self._outcomes.late_successes.add({row_id: claim.versions[row_id] for row_id in claim.acked_ids})
+        if self._source.outcomes.accepts_late_success:
+            self._source.outcomes.late_successes.add({row_id: claim.versions[row_id] for row_id in claim.acked_ids})
         if claim.not_acked:
             text = "%r: the retries and dead letters of %d messages were lost with their connection"
             log.warning(text, self._source, len(claim.not_acked))

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from streamfw.brokerkit.leases.source import TableSource
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw_redis.client import RedisClient
-from streamfw_redis.consume.source import StreamSource
+from streamfw_redis.consume.pending_entries import ClaimedEntry
 from streamfw_redis.layout import group_keys
 
 _POLL_SECONDS: Final = 0.5  # between two checks, while a retry waits in the process
@@ -27,7 +28,7 @@ def discarded_key(name: str, group: str) -> bytes:
     return group_keys(name, group)[1].replace(b"streamfw:own:", b"streamfw:discarded:", 1)
 
 
-def watch_discards(client: RedisClient, source: StreamSource) -> None:
+def watch_discards(client: RedisClient, source: TableSource[ClaimedEntry]) -> None:
     """Poll for removed entries until the source closes, and make its pump drop them.
 
     Nothing is sent while no retry waits.

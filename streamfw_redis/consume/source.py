@@ -1,6 +1,6 @@
-"""`StreamSource`: fetches the messages of one subscription to a Redis stream, through its consumer group.
+"""`StreamReader`: reads the messages of one subscription to a Redis stream, through its consumer group.
 
-The base classes `TableSource` and `Claims` have the logic of leases that all lease-based brokers share. This module
+The subscription's `TableSource` has the logic of leases that all lease-based brokers share. This module
 adds how Redis claims entries, and how an idle source waits. `scripts` explains what happens on the server.
 
 **Claiming.** The script `CLAIM` takes released entries, due retries and new entries. But an entry that passes through
@@ -24,10 +24,11 @@ from typing import TypeAlias, cast
 
 from streamfw.broker import Health, Subscription
 from streamfw.brokerkit.leases.claim_state import PollTiming
-from streamfw.brokerkit.leases.claims import ClaimContext, Claimed, Claims
+from streamfw.brokerkit.leases.claims import Claimed
 from streamfw.brokerkit.leases.election import COOLDOWN_SECONDS
-from streamfw.brokerkit.leases.rows import Claim, OpenRows
-from streamfw.brokerkit.leases.source import SourceOwner, SourceSettings, TableSource, TableTraits
+from streamfw.brokerkit.leases.reader import TableReader, TableTraits
+from streamfw.brokerkit.leases.rows import Claim
+from streamfw.brokerkit.leases.source import SourceOwner, SourceSettings, TableSource
 from streamfw.brokerkit.leases.term import term_of
 from streamfw_redis.client import RedisClient
 from streamfw_redis.layout import parse_entry, to_text
@@ -51,8 +52,8 @@ _NewEntry: TypeAlias = tuple[bytes, list[bytes]]  # id and fields
 _RepeatedEntry: TypeAlias = tuple[bytes, list[bytes], int, int, int, bytes, int]
 
 
-class StreamClaims(Claims[ClaimedEntry]):
-    """Claims the entries of one group, by `scripts.CLAIM` or by plain reads.
+class StreamClaims:
+    """The `ClaimStatements` of one group. It claims entries by `scripts.CLAIM` or by plain reads.
 
     - `idle_hint`: None if more entries may wait. Otherwise the last claim has found less than it could take, and this
       is a pair: the milliseconds until a delayed entry is due (-1: none), and the ids behind which to wait for new
@@ -60,19 +61,21 @@ class StreamClaims(Claims[ClaimedEntry]):
     - `has_gap`: an ordered source has lost entries, and no later one may be delivered before they are back.
     """
 
-    def __init__(self, context: ClaimContext[ClaimedEntry], pending: PendingEntries, poll: float) -> None:
-        super().__init__(context)
+    def __init__(self, source: TableSource[ClaimedEntry], pending: PendingEntries) -> None:
+        self._source = source
+        self._name = source.name
+        self.rows_to_skip = source.rows_to_skip
         self._pending = pending
-        self._poll_seconds = poll
+        self._poll_seconds = source.settings.poll
         self.sweep_at = 0.0  # monotonic time of the next `scripts.SWEEP`
         self.has_swept = False  # in the last claim by the script
-        self._is_ordered = context.subscription.ordered_by is not None
+        self._is_ordered = source.subscription.ordered_by is not None
         self.idle_hint: tuple[int, Sequence[bytes]] | None = None
         self.has_gap = False
         self._has_small_backlog = False  # the last claim was filled with new entries, and only small ones follow
         self.plain_until = 0.0  # monotonic time until which claims use plain reads; 0 forces the script
 
-    async def _claim_rows(self, limit: int, max_inline_bytes: int, claim: Claim) -> tuple[list[ClaimedEntry], bool]:
+    async def claim_rows(self, limit: int, max_inline_bytes: int, claim: Claim) -> tuple[list[ClaimedEntry], bool]:
         """Claim up to `limit` entries. Return them, and whether more may be waiting."""
         pending = self._pending
         skipped_ids = cast("list[bytes]", list(self.rows_to_skip()))  # lost entries whose handlers still run here
@@ -187,105 +190,120 @@ class StreamClaims(Claims[ClaimedEntry]):
             returned_at_ms=returned,
         )
 
-    async def _release_unseen(self, claim: Claim) -> int:
+    async def release_unseen(self, claim: Claim) -> int:
         """Release the entries of a claim whose reply was lost, and wake the group.
 
         Redis does not record which claim has taken an entry. So this releases all entries of this consumer that are not
         in flight here. Their number is unknown, and is returned as 0.
         """
-        await self._pending.join([*self._in_flight.rows, *self.rows_to_skip()])
+        await self._pending.join([*self._source.in_flight.rows, *self.rows_to_skip()])
         return 0
 
-    async def _filter_deliverable(self, batch: list[ClaimedEntry]) -> list[ClaimedEntry]:
+    async def filter_deliverable(self, batch: list[ClaimedEntry]) -> list[ClaimedEntry]:
         """Return the batch, unless an ordered source has lost earlier entries meanwhile. Then release it."""
         if self.has_gap:  # since the claim was sent
-            await self.release(batch)
+            await self._source.claims.release(batch)
             return []
         return batch
 
 
-class StreamSource(TableSource[ClaimedEntry]):
-    """One subscription to a stream. `home` is its `RedisConnection`.
+def stream_source(
+    home: SourceOwner,
+    client: RedisClient,
+    watcher: StreamWatcher,
+    standby: StandbySources,
+    idle_groups: IdleGroups,
+    subscription: Subscription,
+    settings: Settings,
+) -> TableSource[ClaimedEntry]:
+    """Return the source of one subscription to a stream. `home` is its `RedisConnection`."""
 
-    `_claimer` claims entries, and `_pending` renews and settles them.
-    """
+    def new_reader(source: TableSource[ClaimedEntry]) -> StreamReader:
+        pending = PendingEntries(client, subscription, settings, source.in_flight)
+        return StreamReader(source, pending, watcher, standby, idle_groups)
 
-    _claimer: StreamClaims
-    _timing: PollTiming
+    source_settings = SourceSettings(lease=term_of(settings.lease), poll=settings.poll, max_body=settings.max_body)
+    return TableSource(home, subscription, source_settings, new_reader)
+
+
+class StreamReader(TableReader[ClaimedEntry]):
+    """The reader of one subscription to a stream. `claimer` claims entries, and `table` renews and settles them."""
+
+    traits = TableTraits(leaving_releases_rows=True)
+    claimer: StreamClaims
+    table: PendingEntries
+    timing: PollTiming
 
     def __init__(
         self,
-        home: SourceOwner,
-        client: RedisClient,
+        source: TableSource[ClaimedEntry],
+        pending: PendingEntries,
         watcher: StreamWatcher,
         standby: StandbySources,
         idle_groups: IdleGroups,
-        subscription: Subscription,
-        settings: Settings,
     ) -> None:
+        self._source = source
+        self._is_ordered = source.subscription.ordered_by is not None
+        self.table = pending
+        self.claimer = StreamClaims(source, pending)
+        self.timing = PollTiming(source.settings.poll, source.timing_changed)
         self._watcher = watcher
         self._standby = standby
         self._idle_groups = idle_groups
         self._idle_group: IdleGroup | None = None  # while the source rests
-        in_flight: OpenRows[ClaimedEntry] = OpenRows()
-        self._pending = PendingEntries(client, subscription, settings, in_flight)
         self._last_ids: Sequence[bytes] = ()  # the group's last delivered ids, as the last claim has seen them
         self._lost_races = 0  # claims in a row which have found that another process was first
         self._standby_until = 0.0  # until then it leaves new entries to others, because its handlers keep failing
-        source_settings = SourceSettings(lease=term_of(settings.lease), poll=settings.poll, max_body=settings.max_body)
-        super().__init__(home, subscription, self._pending, source_settings, TableTraits(), in_flight)
-        self._claimer = StreamClaims(self._claim_context, self._pending, settings.poll)
-        self._timing = PollTiming(settings.poll, self._timing_changed)
-        self._due_reader = None  # `due_messages` has a script for that
 
     async def start(self) -> None:
-        """See `TableSource.start`."""
-        await self._register()
-        await super().start()
+        """Join the group."""
+        await self.register()
 
-    async def _register(self) -> None:
+    async def register(self) -> None:
         """Join the group. That also releases the entries of a claim whose reply was lost."""
-        self._claimer.plain_until = 0.0
-        await self._pending.join([*self.in_flight.rows, *self._rows_to_skip()])
+        self.claimer.plain_until = 0.0
+        await self.table.join([*self._source.in_flight.rows, *self._source.rows_to_skip()])
 
     @property
-    def _has_others(self) -> bool:
+    def has_others(self) -> bool:
         """Whether other processes compete for entries.
 
         In an ordered group they do not. The other processes stand by, so they would never get an entry that a busy
         process leaves to them.
         """
-        return self._pending.other_processes > 0 and self.subscription.ordered_by is None
+        return self.table.other_processes > 0 and not self._is_ordered
 
-    async def _due_or_wait(self) -> bool:
-        """Return True after a wake-up, or if a poll is due. Otherwise wait for either, and return False."""
-        await self._clean_up_lost_rows()
-        if self._timing.begin_claim_if_due():
+    async def idle_until(self) -> float | None:
+        """Return None after a wake-up, or if a poll is due. Otherwise return the time of the next poll."""
+        if self.timing.begin_claim_if_due():
             self._end_rest()
-            return True
-        await self._wait_for_wakeup(self._timing.poll_at)
-        return False
+            return None
+        return self.timing.poll_at
 
-    async def _after_claim(self, claimed: Claimed[ClaimedEntry]) -> None:
+    async def plan_next_claim(self, claimed: Claimed[ClaimedEntry]) -> None:
         """Postpone the retries that are not due.
 
         Then claim again at once, or wait for the `StreamWatcher` or the `StandbySources`.
         """
         for entry in [delivery for delivery in (*claimed.deliveries, *claimed.suspects) if delivery.pause]:
-            self.pump.postpone(entry, entry.pause)
-        idle_hint = self._claimer.idle_hint
+            self._source.pump.postpone(entry, entry.pause)
+        idle_hint = self.claimer.idle_hint
         self._record_race(idle_hint[1] if idle_hint else (), claimed.found_rows)
         # More may be waiting, or entries were found that cannot be delivered yet.
-        if idle_hint is None or self._claimer.in_crash_recovery or (claimed.found_rows and not claimed.deliveries):
-            self._timing.want_claim()
+        if (
+            idle_hint is None
+            or self._source.claims.in_crash_recovery
+            or (claimed.found_rows and not claimed.deliveries)
+        ):
+            self.timing.want_claim()
             return
-        self._timing.record_no_backlog()  # the script has left nothing behind, so no empty claim follows
+        self.timing.record_no_backlog()  # the script has left nothing behind, so no empty claim follows
         due_in_ms, last_ids = idle_hint
         if due_in_ms >= 0:
             self.wake(due_in_ms / 1000)
-        if last_ids and not self._stopped:
+        if last_ids and not self._source.is_stopped:
             # The shared stream, the group's own, and the one that announces releases.
-            stream, own, *_, returned = self._pending.keys
+            stream, own, *_, returned = self.table.keys
             positions = positions_of((stream, own, returned), last_ids)
             should_race = self._lost_races < LOSSES_UNTIL_STANDBY and time.monotonic() >= self._standby_until
             if should_race and self._watcher.can_cover(self.wake):
@@ -298,19 +316,23 @@ class StreamSource(TableSource[ClaimedEntry]):
 
     def _may_rest(self) -> bool:
         """Return whether this process has no reason of its own to poll, after a claim that has found nothing."""
-        is_poll_early = self._timing.poll_at < self._timing.claimed_at + self._poll_seconds
-        has_rows = bool(self.in_flight.rows or self._rows_to_skip() or self._outcomes.late_successes)
-        must_release = bool(self._lost_rows.unstarted or self._lost_rows.interrupted or self._claimer.abandoned)
-        return self._claimer.has_swept and not (is_poll_early or has_rows or must_release or self._lost_races)
+        is_poll_early = self.timing.poll_at < self.timing.claimed_at + self._source.settings.poll
+        has_rows = bool(
+            self._source.in_flight.rows or self._source.rows_to_skip() or self._source.outcomes.late_successes.rows
+        )
+        must_release = bool(
+            self._source.lost_rows.unstarted or self._source.lost_rows.interrupted or self._source.claims.abandoned
+        )
+        return self.claimer.has_swept and not (is_poll_early or has_rows or must_release or self._lost_races)
 
     def _rest(self, last_id: bytes) -> None:
         """Leave the next polls to `IdleGroups`, until a claim begins."""
-        seconds = min(_MAX_RESTING_POLLS * self._poll_seconds, _MAX_RESTING_SECONDS)
-        self._timing.poll_at += seconds * random.uniform(0.7, 1.0)  # so that the sources do not poll in step
+        seconds = min(_MAX_RESTING_POLLS * self._source.settings.poll, _MAX_RESTING_SECONDS)
+        self.timing.poll_at += seconds * random.uniform(0.7, 1.0)  # so that the sources do not poll in step
         self._idle_group = IdleGroup(
-            self._pending.idle_check_keys(),
-            self._pending.idle_check_arguments(last_id),
-            on_idle=self._claimer.postpone_sweep,  # so that a new entry need not wait for a sweep
+            self.table.idle_check_keys(),
+            self.table.idle_check_arguments(last_id),
+            on_idle=self.claimer.postpone_sweep,  # so that a new entry need not wait for a sweep
             on_work=self._poll_now,
         )
         self._idle_groups.add(self._idle_group)
@@ -321,9 +343,9 @@ class StreamSource(TableSource[ClaimedEntry]):
             self._idle_group = None
 
     def _poll_now(self) -> None:
-        self._claimer.sweep_at = 0.0
-        self._timing.poll_at = 0.0
-        self._timing_changed()
+        self.claimer.sweep_at = 0.0
+        self.timing.poll_at = 0.0
+        self._source.timing_changed()
 
     def _record_race(self, last_ids: Sequence[bytes], has_claimed: bool) -> None:
         """Count a lost race if the group has moved on, although this claim got nothing.
@@ -331,12 +353,12 @@ class StreamSource(TableSource[ClaimedEntry]):
         Ordered sources do not race, because only one of them reads at a time.
         """
         has_moved = bool(self._last_ids) and last_ids != self._last_ids
-        if has_moved and not has_claimed and self.subscription.ordered_by is None:
+        if has_moved and not has_claimed and not self._is_ordered:
             # The count wraps to 0 after `MAX_STANDBY_POLLS` further claims, which ends the standby.
             self._lost_races = (self._lost_races + 1) % (LOSSES_UNTIL_STANDBY + MAX_STANDBY_POLLS)
         else:
             self._lost_races = 0
-        if self._has_others and self.keeps_failing():
+        if self.has_others and self._source.keeps_failing():
             self._standby_until = time.monotonic() + COOLDOWN_SECONDS
         self._last_ids = last_ids
         self._standby.forget(self._race_again)
@@ -347,42 +369,35 @@ class StreamSource(TableSource[ClaimedEntry]):
         self.wake()
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
-        """See `TableSource.wake`."""
-        self._claimer.plain_until = 0.0
-        super().wake(after, rescan)
+        """See `TableReader.wake`. The next claim runs the script."""
+        self.claimer.plain_until = 0.0
+        self.timing.woken(after, rescan)
 
-    def drop_lost(self, deliveries: Sequence[ClaimedEntry]) -> None:
-        """Handle lost entries.
+    def lose_dependent_rows(self) -> Sequence[ClaimedEntry]:
+        """If an ordered source loses one entry, give up all of them, because the others would overtake that entry."""
+        if not self._is_ordered:
+            return ()
+        self.claimer.has_gap = True
+        return self._source.in_flight.lose_all()
 
-        If an ordered source loses one entry, it gives up all of them, because the others would overtake that entry.
-        """
-        if deliveries and self.subscription.ordered_by is not None:
-            deliveries = [*deliveries, *self.in_flight.lose_all()]
-            self._claimer.has_gap = True
-        super().drop_lost(deliveries)
-
-    def _stop_claiming(self) -> None:
+    def stop(self) -> None:
+        """See `TableReader.stop`."""
         self._end_rest()
-        super()._stop_claiming()
 
-    async def _stop_tasks(self) -> None:
+    def stop_watching(self) -> None:
+        """See `TableReader.stop_watching`."""
         self._watcher.forget(self.wake)
         self._standby.forget(self._race_again)
-        await super()._stop_tasks()
 
-    async def _release_all(self) -> None:
-        await self._pending.leave()
-        self.notify_others()
+    async def leave(self) -> None:
+        """Leave the group, which releases all entries of this consumer."""
+        await self.table.leave()
+        self._source.notify_others()
 
-    def health(self) -> Health:
-        """See `Source.health`."""
-        health = super().health()
+    def health(self, health: Health) -> Health:
+        """See `TableReader.health`."""
         # The last claim has returned no ids to wait behind, so another consumer has the ordered group's entries.
-        if (
-            health.ok
-            and self._claimer.idle_hint is not None
-            and not (self._claimer.idle_hint[1] or self._claimer.has_gap)
-        ):
+        if health.ok and self.claimer.idle_hint is not None and not (self.claimer.idle_hint[1] or self.claimer.has_gap):
             return Health(True, "standing by: another process handles this ordered subscription", "standby")
         return health
 
@@ -391,10 +406,8 @@ class StreamSource(TableSource[ClaimedEntry]):
 
         Return markers of entries that a claim should get now, by which the app detects a stall.
         """
-        skipped_ids = self._rows_to_skip()
-        if self._must_wait or (self._claimer.has_gap and skipped_ids):
+        skipped_ids = self._source.rows_to_skip()
+        if self._source.must_wait or (self.claimer.has_gap and skipped_ids):
             return ()
-        due_entries = await self._pending.run(
-            scripts.LIST_DUE, int(self.subscription.ordered_by is not None), _DUE_SAMPLE_SIZE
-        )
+        due_entries = await self.table.run(scripts.LIST_DUE, int(self._is_ordered), _DUE_SAMPLE_SIZE)
         return [(entry_id, count) for entry_id, count in due_entries if entry_id not in skipped_ids]

@@ -13,7 +13,7 @@ that every replica gets work, and after a poll that finds no new entry since the
 The last winner stands by only while its handlers fail. A source also stands by if the blocking read cannot cover one
 more source.
 
-This module has only the check and the constants. `StreamSource` in ``source.py`` decides when a source stands by.
+This module has only the check and the constants. `StreamReader` in ``source.py`` decides when a source stands by.
 """
 
 from __future__ import annotations

@@ -27,12 +27,14 @@ from streamfw.broker import (
     Subscription,
     UnitOfWork,
 )
+from streamfw.brokerkit.leases.source import TableSource
 from streamfw.errors import PublishError, SettleError
 from streamfw.message import Outgoing
 from streamfw.outcome import Ack, Drop
 from streamfw_postgres.consume.deliveries import PostgresDelivery
+from streamfw_postgres.consume.reader import QueueSource
 from streamfw_postgres.rowlock.locked_claims import LockedClaim
-from streamfw_postgres.rowlock.source import RowLockSource
+from streamfw_postgres.rowlock.source import QueueRowLocks
 from tests.faults.lines import LineFile, lines_of
 
 __all__ = ["Ledger", "Start", "Verdict", "judge", "recorded"]
@@ -92,10 +94,10 @@ class RecordedSource(Source):
 class RecordedLocks(RecordedSource):
     """The same of row locks, whose acknowledgements are durable when their claim has ended."""
 
-    def __init__(self, source: RowLockSource, ledger: Ledger) -> None:
+    def __init__(self, source: QueueSource, ledger: Ledger) -> None:
         super().__init__(source, ledger)
         self._messages: dict[int, str] = {}
-        source.open_claims.on_committed = self._ended  # type: ignore[method-assign]
+        source.reader.locks.open_claims.on_committed = self._ended  # type: ignore[method-assign]
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         deliveries = cast("Sequence[PostgresDelivery]", await self._source.fetch(limit, max_bytes))
@@ -125,7 +127,7 @@ class RecordedConnection(Connection):
 
     async def open(self, subscription: Subscription) -> Source:
         source = await self._connection.open(subscription)
-        if isinstance(source, RowLockSource):
+        if isinstance(source, TableSource) and isinstance(source.reader.locks, QueueRowLocks):
             return RecordedLocks(source, self._ledger)
         return RecordedSource(source, self._ledger)
 

@@ -45,7 +45,7 @@ GUARANTEES = {
     "listeners": ["streamfw/engine/listening/*.py"],
     "unique": ["streamfw/**/unique*.py", "streamfw_postgres/unique/*.py"],
     "sqlite": ["streamfw_sqlite/*.py", "streamfw/brokerkit/leases/*.py"],
-    "postgres": [f"streamfw_postgres/{part}/*.py" for part in ("consume", "lease*", "rowlock", "publish")],
+    "postgres": [f"streamfw_postgres/{part}/*.py" for part in ("consume", "rowlock", "publish")],
 }
 OPPOSITES = {ast.Eq: ast.NotEq, ast.Is: ast.IsNot, ast.In: ast.NotIn, ast.Lt: ast.GtE, ast.Gt: ast.LtE}
 OPPOSITES |= {right: left for left, right in OPPOSITES.items()}

@@ -15,27 +15,25 @@ Most rows go straight to the subscriber's *pump*, the loop that runs its handler
 from __future__ import annotations
 
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import cast
+from typing import Protocol
 
 import msgspec
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, format_ids, must_bury
 from streamfw.contracts.supervisor import Supervisor
-from streamfw.errors import BrokerError
-from streamfw.outcome import DeadLetter, Drop
+from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.outcome import RELEASE, DeadLetter, Drop
 
-from .in_doubt import FindsUnseen, InDoubtClaims
+from .in_doubt import InDoubtClaims
 from .isolation import count_deliverable
 from .lock_waiters import LockWaiters, WaiterStatements
 from .outcome_writer import OutcomeWriter
 from .renewal import OutageTracker
 from .rows import Claim, LeasedDelivery, OpenRows, RowId, new_token
-from .table import TableStatements
+from .table import BACK, RowUpdate, TableStatements
 
 _INITIAL_BODY_BYTES = 64 * 1024  # the assumed size of a body until one has been seen
 
@@ -55,47 +53,76 @@ class Claimed[Row: LeasedDelivery](msgspec.Struct):
     is_last: bool = False
 
 
-@dataclass(frozen=True, kw_only=True)
-class ClaimContext[Row: LeasedDelivery]:
-    """The parts of a `TableSource` that its `Claims` work with."""
+class ClaimStatements[Row: LeasedDelivery](Protocol):
+    """The statements by which a back end claims rows for one source. They raise `BrokerError`."""
 
-    subscription: Subscription
-    table: TableStatements[Row]
-    in_flight: OpenRows[Row]
-    outcomes: OutcomeWriter[Row]
-    outage: OutageTracker
-    tasks: Supervisor
-    lease: float  # seconds
-    max_body: int  # bytes
-    rows_to_skip: Callable[[], Mapping[RowId, str | None]]
-    """Returns the ids of rows that a claim must skip, each with its key if that has to wait too."""
-    on_released: Callable[[], None]
-    """Called when rows were released between two claims."""
+    @property
+    def rows_to_skip(self) -> Callable[[], Mapping[RowId, str | None]]:
+        """Returns the ids of rows that a claim must skip, each with its key if that has to wait too."""
+
+    async def claim_rows(self, limit: int, max_inline_bytes: int, claim: Claim) -> tuple[list[Row], bool]:
+        """Claim up to `limit` rows.
+
+        A body of more than `max_inline_bytes` bytes may be None. Return the rows in their order, and whether there may
+        be more even if these are none.
+        """
+
+    async def filter_deliverable(self, batch: list[Row]) -> list[Row]:
+        """Return the claimed rows that may be delivered, after settling the others."""
+
+    async def release_unseen(self, claim: Claim) -> int:
+        """Release the rows of a claim whose reply was lost, and return their number."""
 
 
-class Claims[Row: LeasedDelivery](ABC):
-    """Claims rows for one source, one claim at a time. A back end implements `_claim_rows`.
+class RetryStore[Row: LeasedDelivery](Protocol):
+    """Keeps the attempts and delays that a table cannot store."""
 
-    With `waiter_table`, a subscriber with locks leaves its waiters in the table. Without, it claims them like any row.
+    def record(self, updates: Sequence[RowUpdate[Row]]) -> None:
+        """Record updates before they are written."""
+
+
+class Claims[Row: LeasedDelivery]:
+    """Claims rows for one source, one claim at a time. `lease` is in seconds, and `max_body` in bytes.
+
+    `on_released` is called when rows were released between two claims. `TableReader` describes the last three
+    parameters.
     """
 
-    def __init__(self, context: ClaimContext[Row], waiter_table: WaiterStatements[Row] | None = None) -> None:
-        subscription = context.subscription
+    def __init__(
+        self,
+        subscription: Subscription,
+        statements: ClaimStatements[Row],
+        *,
+        table: TableStatements[Row],
+        in_flight: OpenRows[Row],
+        outcomes: OutcomeWriter[Row],
+        outage: OutageTracker,
+        tasks: Supervisor,
+        lease: float,
+        max_body: int,
+        on_released: Callable[[], None],
+        waiter_table: WaiterStatements[Row] | None,
+        retries: RetryStore[Row] | None,
+        skip_refused: Callable[[Row, str], None] | None,
+    ) -> None:
         self._subscription = subscription
         self._name = subscription.name
         self._max_attempts = subscription.attempts
-        self._table = context.table
-        self._in_flight = context.in_flight
-        self._outcomes = context.outcomes
-        self._outage = context.outage
-        self._lease = context.lease
-        self.max_body = context.max_body
-        self.rows_to_skip = context.rows_to_skip
-        self.on_released = context.on_released
-        self.in_doubt = InDoubtClaims(self._recover_in_doubt_claim, context.lease, context.table.log, context.tasks)
+        self._statements = statements
+        self._table = table
+        self._in_flight = in_flight
+        self._outcomes = outcomes
+        self._outage = outage
+        self._lease = lease
+        self.max_body = max_body
+        self.rows_to_skip = statements.rows_to_skip
+        self._on_released = on_released
+        self._retries = retries
+        self._skip_refused = skip_refused
+        self.in_doubt = InDoubtClaims(self._recover_in_doubt_claim, lease, table.log, tasks)
         self.waiters: LockWaiters[Row] | None = None
         if waiter_table is not None and subscription.locks is not None:
-            self.waiters = LockWaiters(waiter_table, subscription.locks, context.in_flight)
+            self.waiters = LockWaiters(waiter_table, subscription.locks, in_flight)
         self.abandoned: list[Row] = []
         """Rows that no handler has seen, and that the source has to release before its next claim."""
         # The bytes that the budget assumes per row. It is four times the average body, so that few bodies exceed their
@@ -119,26 +146,9 @@ class Claims[Row: LeasedDelivery](ABC):
         return self._worker_capacity - len(self._in_flight.rows) + self._subscription.pump.held[0]
 
     @property
-    def has_rows_in_flight(self) -> bool:
-        """True while claimed rows are not settled."""
-        return bool(self._in_flight.rows)
-
-    @property
     def expects_waiters(self) -> bool:
         """Whether the next claim checks for locks first."""
         return self.waiters is not None and self.waiters.are_expected
-
-    @abstractmethod
-    async def _claim_rows(self, limit: int, max_inline_bytes: int, claim: Claim) -> tuple[list[Row], bool]:
-        """Claim up to `limit` rows.
-
-        A body of more than `max_inline_bytes` bytes may be None. Return the rows in their order, and whether there may
-        be more even if these are none.
-        """
-
-    async def _filter_deliverable(self, batch: list[Row]) -> list[Row]:
-        """Return the claimed rows that may be delivered, after settling the others."""
-        return batch
 
     async def claim(self, limit: int, max_bytes: int) -> Claimed[Row]:
         """Claim once. All returned rows are registered as in flight. Other claimed rows are released."""
@@ -167,7 +177,7 @@ class Claims[Row: LeasedDelivery](ABC):
         waiters = self.waiters if self.expects_waiters else None
         try:
             if waiters is None:
-                taken, may_have_more = await self._claim_rows(row_limit, max_inline_bytes, claim)
+                taken, may_have_more = await self._statements.claim_rows(row_limit, max_inline_bytes, claim)
             else:
                 taken, may_have_more = await waiters.claim_rows(row_limit, max_inline_bytes, claim, self.rows_to_skip())
         except BrokerError as error:
@@ -183,7 +193,7 @@ class Claims[Row: LeasedDelivery](ABC):
             return Claimed([], found_rows=may_have_more)
         self._in_flight.add(taken)
         try:
-            batch = await self._filter_deliverable(taken)
+            batch = await self._statements.filter_deliverable(taken)
             if waiters is None:  # a usual claim has not checked the locks yet
                 batch = await self._without_waiters(batch)
             if not batch:
@@ -248,20 +258,11 @@ class Claims[Row: LeasedDelivery](ABC):
 
     async def _recover_in_doubt_claim(self, claim: Claim) -> bool:
         """Release the rows of a claim whose reply was lost, and log it. Return whether there were any."""
-        if count := await self._release_unseen(claim):
+        if count := await self._statements.release_unseen(claim):
             text = "%r: the answer to a claim was lost: its %d messages are given back, none was begun"
             self._table.log.warning(text, self._name, count)
-            self.on_released()
+            self._on_released()
         return bool(count)
-
-    async def _release_unseen(self, claim: Claim) -> int:
-        """Release the rows of a claim whose reply was lost, and return their number."""
-        if not isinstance(self._table, FindsUnseen):  # its claims are locks, which have ended with their connection
-            return 0
-        claimed = await cast("FindsUnseen[Row]", self._table).find_unseen(claim)
-        if rows := [row for row in claimed if row.id not in self._in_flight.rows]:
-            await self._outcomes.release(rows)
-        return len(rows)
 
     def budget(self, limit: int, max_bytes: int) -> tuple[int, int]:
         """Return how many rows to claim, and the largest body to read with them, in bytes."""
@@ -294,7 +295,7 @@ class Claims[Row: LeasedDelivery](ABC):
         oversized = [row for row in batch if row.body is None and sizes.get(row.id, 0) > self.max_body]
         if not oversized:
             return batch
-        await self._dead_letter_unhandled(oversized, f"its body is larger than max_body={self.max_body}", "TooLarge")
+        await self.dead_letter_unhandled(oversized, f"its body is larger than max_body={self.max_body}", "TooLarge")
         return [row for row in batch if row.body is not None or sizes.get(row.id, 0) <= self.max_body]
 
     def _count_fitting(self, batch: list[Row], sizes: Mapping[RowId, int], max_bytes: int) -> int:
@@ -334,14 +335,14 @@ class Claims[Row: LeasedDelivery](ABC):
         capacity = self._idle_capacity + len(batch)  # The batch is in flight already, but has taken no worker yet.
         condemned = [row for row in batch if must_bury(self._subscription, row.recovered, row.attempt)]
         if condemned:
-            await self._dead_letter_unhandled(condemned, cause_of_death(self._max_attempts), PROCESS_DIED)
+            await self.dead_letter_unhandled(condemned, cause_of_death(self._max_attempts), PROCESS_DIED)
             condemned_ids = {row.id for row in condemned}
             batch = [row for row in batch if row.id not in condemned_ids]
         count, are_suspects = count_deliverable(batch, self._worker_capacity, capacity)
         if count and not are_suspects:
             # A plain subscriber has all its workers. The subscriptions of a template share theirs, and must reserve
             # one.
-            workers = self._subscription.pump.reserve_workers(self.on_released)
+            workers = self._subscription.pump.reserve_workers(self._on_released)
             count = min(count, workers * (self._subscription.batch or 1))
         if batch[count:]:
             await self.release(batch[count:])
@@ -349,8 +350,22 @@ class Claims[Row: LeasedDelivery](ABC):
             return Claimed(batch[:count])
         return Claimed([], batch[:count], max(row.recovered for row in batch[:count]))
 
-    async def _dead_letter_unhandled(self, deliveries: list[Row], reason: str, error_type: str) -> None:
-        """Dead-letter rows without calling their handler, or drop them if the subscriber has no dead letters."""
+    async def dead_letter_unhandled(self, deliveries: list[Row], reason: str, error_type: str) -> None:
+        """Dead-letter rows without calling their handler. If the table refuses that, skip the refused rows."""
+        try:
+            await self._dead_letter(deliveries, reason, error_type)
+        except BrokerRefused as error:
+            if self._skip_refused is None or self._table.classify_error(error) != "refused":
+                raise
+            if half := len(deliveries) // 2:
+                await self.dead_letter_unhandled(deliveries[:half], reason, error_type)
+                await self.dead_letter_unhandled(deliveries[half:], reason, error_type)
+                return
+            self._skip_refused(deliveries[0], f"{reason}, and its dead letter is refused: {error}")
+            await self.release(deliveries)
+
+    async def _dead_letter(self, deliveries: list[Row], reason: str, error_type: str) -> None:
+        """Dead-letter rows, or drop them if the subscriber has no dead letters."""
         outcome = DeadLetter(reason)
         outcome.error_type = error_type
         target = self._subscription.dead_letter
@@ -365,4 +380,6 @@ class Claims[Row: LeasedDelivery](ABC):
 
     async def release(self, deliveries: Sequence[Row]) -> None:
         """Release rows without counting an attempt. They are available at once."""
+        if self._retries is not None:
+            self._retries.record([RowUpdate(row, BACK, 0.0, RELEASE) for row in deliveries])
         await self._outcomes.release(deliveries)

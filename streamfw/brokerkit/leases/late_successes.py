@@ -20,7 +20,7 @@ in Postgres's ``consume/settling.py``.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from .rows import LeasedDelivery, LeaseTable, RowId, Version
 
@@ -36,20 +36,14 @@ class LateSuccesses[Row: LeasedDelivery]:
 
     def __init__(self, table: LeaseTable[Row]) -> None:
         self._table = table
-        self._rows: dict[RowId, Version] = {}
+        self.rows: dict[RowId, Version] = {}
         self._retry_at = 0.0
-
-    def __bool__(self) -> bool:
-        return bool(self._rows)
-
-    def __iter__(self) -> Iterator[RowId]:
-        return iter(self._rows)
 
     def add(self, rows: Mapping[RowId, Version]) -> None:
         """Remember rows, by id, with the versions that ran."""
-        self._rows.update(rows)
-        for row_id in list(self._rows)[: max(0, len(self._rows) - MAX_REMEMBERED_ROWS)]:
-            del self._rows[row_id]
+        self.rows.update(rows)
+        for row_id in list(self.rows)[: max(0, len(self.rows) - MAX_REMEMBERED_ROWS)]:
+            del self.rows[row_id]
 
     async def remove_if_due(self) -> None:
         """Like `remove_rows`, unless the last such try was a moment ago."""
@@ -62,10 +56,10 @@ class LateSuccesses[Row: LeasedDelivery]:
 
         Raises `BrokerError`. Then the rows are still remembered.
         """
-        rows = dict(self._rows)
+        rows = dict(self.rows)
         removed_count, locked_ids = await self._table.remove_late_successes(rows)
         for row_id in rows.keys() - locked_ids:
-            self._rows.pop(row_id, None)
+            self.rows.pop(row_id, None)
         if removed_count:
             self._table.log.warning(
                 "%d messages were handled after they had been lost, and are ended all the same", removed_count

@@ -65,8 +65,6 @@ class LostRows[Row: LeasedDelivery]:
 
     def rows_to_skip(self, pump: PumpControl) -> dict[RowId, str | None]:
         """Return the ids and keys of the lost rows whose handlers still run. Free the others for the next claim."""
-        if not self.maybe_running:
-            return {}
         running = self._running_deliveries(pump)
         for row in self.maybe_running:
             if id(row) not in running:

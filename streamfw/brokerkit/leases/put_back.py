@@ -45,7 +45,7 @@ class Requeuer[Row: LeasedDelivery]:
         self._lease = lease
         self._write = write
         self._requeue = requeue
-        self._updates: list[RowUpdate[Row]] = []
+        self.updates: list[RowUpdate[Row]] = []
         self._lock = asyncio.Lock()
         self._has_long_delay = False  # a call of `_requeue_long_delays` is scheduled
         self._stopped = False
@@ -83,19 +83,13 @@ class Requeuer[Row: LeasedDelivery]:
                 waiting.delivery.lane = None  # so that its delay does not block its key
             # Neither action counts an attempt. `DEFER` keeps the remaining delay, and `BACK` makes the row available at
             # once.
-            self._updates.append(
+            self.updates.append(
                 RowUpdate(cast("Row", waiting.delivery), DEFER if waiting.seconds else BACK, waiting.seconds, RELEASE)
             )
 
-    async def store(self) -> bool:
-        """Write the added messages to the table, and return whether there were any.
-
-        Raises `BrokerError`, and may then be repeated.
-        """
-        if not self._updates:
-            return False
+    async def store(self) -> None:
+        """Write `updates` to the table. Raises `BrokerError`, and may then be repeated."""
         async with self._lock:
-            while updates := self._updates[:_MAX_ROWS_PER_STATEMENT]:
+            while updates := self.updates[:_MAX_ROWS_PER_STATEMENT]:
                 await self._write(updates)
-                del self._updates[: len(updates)]
-        return True
+                del self.updates[: len(updates)]

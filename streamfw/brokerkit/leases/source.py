@@ -1,4 +1,4 @@
-"""`TableSource`, the base of every source whose messages are rows of a database table.
+"""`TableSource`, the source of every subscription whose messages are rows of a database table.
 
 A *source* supplies the messages of one subscriber. The subscriber's loop, the *pump*, calls its `fetch` and `settle`.
 A row goes through three steps here:
@@ -25,21 +25,20 @@ from __future__ import annotations
 
 import asyncio
 import time
-from abc import abstractmethod
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
-from typing import Protocol, cast
+from typing import Protocol, cast, final
 
-from streamfw.broker import Delivery, Health, PumpControl, Settlement, Source, Subscription, Waiting
+from streamfw.broker import Delivery, Health, PumpControl, Settlement, Source, Subscription, UnitOfWork, Waiting
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerClosed, BrokerError, SettleError
-from streamfw.outcome import RELEASE, Outcome
+from streamfw.outcome import ACK, RELEASE, Outcome
 from streamfw.util.cancellation import to_its_end
 
 from .attempts import AttemptWriter
-from .claim_state import ClaimState
-from .claims import ClaimContext, Claimed, Claims
-from .due_rows import DueRowReader, find_claimable_rows
+from .claims import Claimed, Claims
+from .due_rows import find_claimable_rows
 from .election import Candidate
 from .failure_rate import FailureRate
 from .isolation import Neighbour, RowIsolation
@@ -47,10 +46,11 @@ from .lock_waiters import LOCK_POLL_SECONDS
 from .lost_rows import LostRows
 from .outcome_writer import OutcomeWriter
 from .put_back import Requeuer
+from .reader import TableReader
 from .reconnection import Reconnection
 from .renewal import Renewer
 from .rows import LeasedDelivery, OpenRows, RowId
-from .table import RowUpdate, TableStatements
+from .table import RowUpdate, update_for_outcome
 
 # Seconds that closing may take if the server does not answer.
 CLOSE_TIMEOUT_SECONDS = 4.0
@@ -87,79 +87,63 @@ class SourceSettings:
     max_body: int  # bytes
 
 
-@dataclass(frozen=True, kw_only=True)
-class TableTraits:
-    """The ways in which tables, and forms of claims, differ for a `TableSource`."""
-
-    rows_lock_their_key: bool = False
-    """Only the claimed rows of a lane keep other processes from its key. Then losing one row loses the whole lane."""
-    stores_delays: bool = False
-    """The table can store the delay and the attempt of a retry that waits in the process; see `put_back.py`."""
-    requeues_for_room: bool = False
-    """Messages that wait in the process return to the table when they leave the pump no room to fetch others."""
-    may_reuse_ids: bool = False
-    """The id of a lost row may belong to a new row by now, so a late acknowledgement must not remove it."""
-    may_have_triggers: bool = False
-    """The user's triggers may make the settlement of a single row slow."""
-
-
+@final
 class TableSource[Row: LeasedDelivery](Source):
     """One subscription to a table.
 
-    This class has the parts that are the same for all servers:
+    Its `reader` has all that depends on the back end: the statements, and when to claim. `_locks` holds the rows,
+    unless leases do. The other parts are the same for all servers:
     - `in_flight`: the rows that are claimed and not settled. Most other parts share it.
-    - `_renewer` renews their leases and tracks outages. `_lost_rows` cleans up after lost rows.
-    - `_outcomes` writes the outcomes. `_attempt_writer` stores the attempts of retries that wait in the process, and
+    - `claims` has the rules of one claim.
+    - `_renewer` renews the leases and tracks outages. `lost_rows` cleans up after lost rows.
+    - `outcomes` writes the outcomes. `_attempt_writer` stores the attempts of retries that wait in the process, and
       `_requeuer` moves such retries back into the table.
     - `isolation` runs the suspects.
     - `_reconnection` starts over after a connection was replaced.
-
-    A subclass creates the three parts below in its constructor, and implements `_due_or_wait` and `_after_claim`.
 
     A source is running after `start`, stopped after `stop` (no more claims, but settling goes on), and closed after
     `close`.
     """
 
-    _claimer: Claims[Row]
-    """Runs one claim. It is created from `_claim_context`."""
-    _timing: ClaimState
-    """Decides when to claim. It calls `_timing_changed`."""
-    _due_reader: DueRowReader | None
-    """Finds the rows that this source should have claimed, for `due_messages`, unless the subclass overrides that."""
-
     def __init__(
         self,
         owner: SourceOwner,
         subscription: Subscription,
-        table: TableStatements[Row],
         settings: SourceSettings,
-        traits: TableTraits,
-        in_flight: OpenRows[Row] | None = None,
+        new_reader: Callable[[TableSource[Row]], TableReader[Row]],
     ) -> None:
-        """Pass an empty `in_flight` if `table` needs to see the rows in flight too."""
-        self._owner = owner
+        """`new_reader` gets this source before the parts exist that need the reader's statements, such as `claims`."""
+        self.owner = owner
         self.subscription = subscription
-        self._table = table
-        self._traits = traits
-        self._poll_seconds = settings.poll
+        self.settings = settings
         self.longest_poll = 1.3 * settings.poll  # seconds, with the largest jitter
 
-        self._stopped = False  # no more claims; settling goes on
-        self._closed = False  # `close` was called
-        self._is_claiming = False
-        self._wakeup = asyncio.Event()  # ends the wait in `_wait_for_wakeup`
+        self.is_stopped = False  # no more claims; settling goes on
+        self.is_closed = False  # `close` was called
+        self.is_claiming = False
+        self._wakeup = asyncio.Event()  # ends the wait in `wait_for_wakeup`
         self._broken_lanes: set[Hashable] = set()  # lanes that have lost or returned rows since the last claim
-        self._background_tasks = supervisor_of(self).child()  # these end before the rows are released
+        self.tasks = supervisor_of(self).child()  # these end before the rows are released
         self.candidate: Candidate | None = None  # only after `join_election`
         self._failure_rate = FailureRate()
+        self.in_flight: OpenRows[Row] = OpenRows()
 
-        self.in_flight: OpenRows[Row] = OpenRows() if in_flight is None else in_flight
+        reader = new_reader(self)
+        table = reader.table
+        traits = reader.traits
+        self.reader = reader
+        self._table = table
+        self._traits = traits
+        self._timing = reader.timing
+        self._locks = reader.locks
+        self.knows_backlog = traits.knows_backlog
+
         self._renewer = Renewer(table, self.in_flight, settings.lease, self.drop_lost, self._check_leases)
-        self._lost_rows = LostRows(self.in_flight, self._on_row_free)
-        self._outcomes = OutcomeWriter(
+        self.lost_rows = LostRows(self.in_flight, reader.on_row_free)
+        self.outcomes = OutcomeWriter(
             table,
             self.in_flight,
-            self._on_row_free,
+            reader.on_row_free,
             has_dead_letters=subscription.dead_letter is not None,
             # A transactional handler commits its work together with the row, so it cannot succeed once that is lost.
             accepts_late_success=not traits.may_reuse_ids and not subscription.transactional,
@@ -167,19 +151,24 @@ class TableSource[Row: LeasedDelivery](Source):
         )
         self._attempt_writer = AttemptWriter(table, supervisor_of(self))
         self._requeuer = Requeuer(subscription, settings.lease, self._write_requeued, self.requeue)
-        self.isolation = RowIsolation(self, subscription, self.in_flight, table, self._wait_for_wakeup)
-        self._reconnection = Reconnection(self, table, self._lost_rows, self._on_dropped)
-        self._claim_context = ClaimContext(
-            subscription=subscription,
+        self.isolation = RowIsolation(self, subscription, self.in_flight, table, self.wait_for_wakeup)
+        if reader.crash_counts is not None:
+            self.isolation.store_evidence_in(reader.crash_counts)
+        self._reconnection = Reconnection(self, table, self.lost_rows, self._on_dropped)
+        self.claims = Claims(
+            subscription,
+            reader.claimer,
             table=table,
             in_flight=self.in_flight,
-            outcomes=self._outcomes,
+            outcomes=self.outcomes,
             outage=self._renewer.outage,
-            tasks=self._background_tasks,
+            tasks=self.tasks,
             lease=settings.lease,
             max_body=settings.max_body,
-            rows_to_skip=self._rows_to_skip,
-            on_released=self._wake_for_returned,
+            on_released=self.wake_for_returned,
+            waiter_table=reader.waiter_table,
+            retries=reader.retries,
+            skip_refused=reader.skip_refused,
         )
         if traits.requeues_for_room:
             self.pump.on_crowded = self.make_room
@@ -195,15 +184,18 @@ class TableSource[Row: LeasedDelivery](Source):
         return self.subscription.pump
 
     async def start(self) -> None:
-        """Start renewing the leases of the rows in flight. Called once by `Connection.open`."""
-        self._renewer.start(self._background_tasks)
+        """Start the reader, and the renewal of leases. Called once by `Connection.open`."""
+        if self._locks is not None:
+            await self._locks.start()
+        await self.reader.start()
+        self._renewer.start(self.tasks)
 
     # ------------------------------------------------------------------ fetch
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """Wait, claim and deliver. Repeat that until there are rows. Return nothing once the source is stopped."""
         self._check_open()
-        while not self._stopped:
+        while not self.is_stopped:
             started_at = time.monotonic()
             try:
                 # Wait until there may be rows, and nothing forbids a claim.
@@ -237,11 +229,11 @@ class TableSource[Row: LeasedDelivery](Source):
 
         # After a reconnection, start over. Handlers of rows from the old server may have to end first.
         if self._reconnection.is_pending:
-            await self._reconnection.start_over(self._register)
+            await self._reconnection.start_over(self.reader.register)
             self._timing.want_claim()
             return False
         if self._reconnection.awaited_ids and self._reconnection.awaits_handlers():
-            await self._wait_for_wakeup(loop.time() + self._poll_seconds)
+            await self.wait_for_wakeup(loop.time() + self.settings.poll)
             return False
 
         # Waiting suspects need no claim. While a suspect of any source runs alone, nothing is claimed.
@@ -260,11 +252,11 @@ class TableSource[Row: LeasedDelivery](Source):
             outage.record_probe()
         grace_seconds = outage.grace_until - time.monotonic()
         if grace_seconds > 0:
-            await self._wait_for_wakeup(loop.time() + grace_seconds)
+            await self.wait_for_wakeup(loop.time() + grace_seconds)
             return False
 
         # In a crash recovery, only rows that can start at once are claimed.
-        if self._claimer.in_crash_recovery and not await self._has_worker_or_wait():
+        if self.claims.in_crash_recovery and not await self._has_worker_or_wait():
             return False
 
         # A new claim reads the current state of every lane, so only the lanes that break from here on matter.
@@ -283,34 +275,40 @@ class TableSource[Row: LeasedDelivery](Source):
     async def _has_worker_or_wait(self) -> bool:
         """Return True if a worker is free for a claim in a crash recovery. Otherwise wait, and return False."""
         loop = asyncio.get_running_loop()
-        if self._claimer.is_full:
-            until = loop.time() + self._poll_seconds
-            await self._wait_for_wakeup(until)
+        if self.claims.is_full:
+            until = loop.time() + self.settings.poll
+            await self.wait_for_wakeup(until)
             # If nothing was settled for a whole poll, some messages may wait for a retry while workers are idle. Then
             # the caller claims after all.
-            return loop.time() >= until and not self._stopped
+            return loop.time() >= until and not self.is_stopped
 
         # The subscriptions of a template share their workers, and take turns. A plain subscriber always gets its own.
         if self.pump.reserve_workers(self._wakeup.set):
             return True
-        await self._wait_for_wakeup(loop.time() + _RESERVE_AGAIN_SECONDS)
+        await self.wait_for_wakeup(loop.time() + _RESERVE_AGAIN_SECONDS)
         return False
 
-    @abstractmethod
     async def _due_or_wait(self) -> bool:
-        """Return True if `_timing` says that a claim is due. Otherwise wait for a change, and return False.
-
-        It must call `_clean_up_lost_rows` before it returns True, or the claim could overtake lost and requeued rows.
-        """
+        """Return True if a claim is due. Otherwise wait for a change, and return False."""
+        if self._locks is not None and not self._locks.may_claim:
+            await self.wait_for_wakeup(asyncio.get_running_loop().time() + self.settings.poll)
+            return False
+        if not await self.reader.may_claim_or_wait():
+            return False
+        await self._clean_up_lost_rows()  # otherwise the claim could overtake lost and requeued rows
+        idle_until = await self.reader.idle_until()
+        if idle_until is not None:
+            await self.wait_for_wakeup(idle_until)
+        return idle_until is None
 
     async def _leave_to_others(self) -> None:
         """Leave new rows to other processes: wait until a worker is idle, but only briefly."""
         self._timing.want_claim()
         self.pump.on_idle = self._wakeup.set
         delay = delay_without_worker(time.monotonic() - self._timing.claimed_at)
-        await self._wait_for_wakeup(asyncio.get_running_loop().time() + delay)
+        await self.wait_for_wakeup(asyncio.get_running_loop().time() + delay)
 
-    async def _wait_for_wakeup(self, until: float) -> None:
+    async def wait_for_wakeup(self, until: float) -> None:
         """Wait for a wake-up, at most until the loop time `until`."""
         timer = asyncio.get_running_loop().call_at(until, self._wakeup.set)
         try:
@@ -321,9 +319,13 @@ class TableSource[Row: LeasedDelivery](Source):
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
         """Claim now, or in `after` seconds. `rescan`: the new rows may lie before the position where claims start."""
-        self._timing.woken(after, rescan)
+        self.reader.wake(after, rescan)
 
-    def _timing_changed(self) -> None:
+    def end_wait(self) -> None:
+        """Let a waiting `fetch` check its conditions again."""
+        self._wakeup.set()
+
+    def timing_changed(self) -> None:
         """Let a waiting `fetch` check again whether a claim is due."""
         self._notify_candidate()
         self._wakeup.set()
@@ -334,21 +336,22 @@ class TableSource[Row: LeasedDelivery](Source):
         """Claim once, and plan the next claim. Return the rows that may start. Suspects wait in `isolation`."""
         self._timing.record_claim_start(time.monotonic())
         self._wakeup.clear()
-        self._is_claiming = True
+        self.is_claiming = True
         try:
             claimed = await self._claim(limit, max_bytes)
             if self._broken_lanes:
-                await self._claimer.release_overtaking(claimed, self._broken_lanes)
+                await self.claims.release_overtaking(claimed, self._broken_lanes)
         finally:
-            self._is_claiming = False
-        if self._stopped and (claimed.deliveries or claimed.suspects):
-            await self._claimer.release([*claimed.deliveries, *claimed.suspects])
+            self.is_claiming = False
+        if self.is_stopped and (claimed.deliveries or claimed.suspects):
+            await self.claims.release([*claimed.deliveries, *claimed.suspects])
             return ()
-        self.isolation.record_claimed(claimed.suspects, claimed.recovered)
+        if claimed.suspects:
+            self.isolation.record_claimed(claimed.suspects, claimed.recovered)
 
         self._timing.record_claim_result(claimed.found_rows, claimed.is_last)
         self._notify_candidate()
-        await self._after_claim(claimed)
+        await self.reader.plan_next_claim(claimed)
         if self._awaited_locks:  # rows wait for a lock, so poll sooner
             self.wake(LOCK_POLL_SECONDS)
 
@@ -358,12 +361,18 @@ class TableSource[Row: LeasedDelivery](Source):
         return rows
 
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[Row]:
-        """Claim rows once. A subclass may claim in another way."""
-        return await self._claimer.claim(limit, max_bytes)
-
-    @abstractmethod
-    async def _after_claim(self, claimed: Claimed[Row]) -> None:
-        """Tell `_timing` when to claim again. Must not raise if there are rows."""
+        """Claim rows once."""
+        if self._locks is not None and (locked := await self._locks.claim(limit, max_bytes)) is not None:
+            return locked
+        reader = self.reader
+        reader.begin_claim()
+        if reader.claim_lock is None:
+            claimed = await self.claims.claim(limit, max_bytes)
+        else:
+            async with reader.claim_lock:
+                claimed = await self.claims.claim(limit, max_bytes)
+        reader.end_claim(claimed)
+        return claimed
 
     async def _take_suspects(self) -> Sequence[Row]:
         """Return the waiting suspects once they may run alone. If they cannot, release them and return nothing."""
@@ -372,7 +381,7 @@ class TableSource[Row: LeasedDelivery](Source):
             return delivered
         self._timing.want_claim()
         try:
-            await self._claimer.release_or_abandon(suspects)
+            await self.claims.release_or_abandon(suspects)
         finally:
             self.isolation.forget_waiting()
         return ()
@@ -387,19 +396,34 @@ class TableSource[Row: LeasedDelivery](Source):
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         """Write the outcomes, and wake the sources that can claim rows now. See `Source.settle`."""
         self._check_open()
-        self.in_flight.settling = settlements
-        errors = await self._outcomes.settle(settlements)
+        if self._locks is not None and (recorded := await self._locks.settle(settlements)) is not None:
+            self._record_settled()
+            if self.claims.in_crash_recovery:
+                self._after_settling()
+            self.wake_for_returned()
+            return recorded
 
-        if self._lost_rows.interrupted:
-            self._lost_rows.discard_interrupted([settlement.delivery for settlement in settlements])
-        returned = self._outcomes.returned
+        if self.reader.retries is not None:
+            has_dead_letters = self.subscription.dead_letter is not None
+            updates = [
+                update_for_outcome(cast("Row", settlement.delivery), settlement.outcome, has_dead_letters)
+                for settlement in settlements
+                if settlement.outcome is not ACK
+            ]
+            self.reader.retries.record(updates)
+        self.in_flight.settling = settlements
+        errors = await self.outcomes.settle(settlements)
+
+        if self.lost_rows.interrupted:
+            self.lost_rows.discard_interrupted([settlement.delivery for settlement in settlements])
+        returned = self.outcomes.returned
         if returned is not None and returned.has_released:  # later rows of its key must not overtake a released row
             self._break_lanes([settlement.delivery for settlement in settlements if settlement.outcome is RELEASE])
-        if self._claimer.expects_waiters and any(settlement.delivery.key is not None for settlement in settlements):
+        if self.claims.expects_waiters and any(settlement.delivery.key is not None for settlement in settlements):
             self.wake()  # the settled row has freed its lock
         self._record_settled()
         self._after_settling()
-        self._wake_for_returned()
+        self.wake_for_returned()
         return errors
 
     async def settle_or_raise(self, rows: Sequence[Row], outcome: Outcome) -> None:
@@ -411,44 +435,51 @@ class TableSource[Row: LeasedDelivery](Source):
     def _record_settled(self) -> None:
         """Record that a settlement is written. A lost row that claims have skipped for it may be free now."""
         self.in_flight.settling = ()
-        if self._lost_rows.maybe_running:
+        if self.lost_rows.maybe_running:
             self.wake()
 
     def _after_settling(self) -> None:
         """Check whether an isolated suspect is settled, and whether a claim may continue."""
-        if self.isolation.end_if_settled() or self._claimer.in_crash_recovery:
+        if (self.isolation.current and self.isolation.end_if_settled()) or self.claims.in_crash_recovery:
             self._wakeup.set()
+        if self.reader.has_freed_key():
+            self.wake()
+        if self._locks is not None:
+            self._locks.after_settling()
 
-    def _wake_for_returned(self) -> None:
+    def wake_for_returned(self) -> None:
         """Plan a claim for the rows that settlements have returned to the queue, such as retries.
 
         Wake the other subscribers too if rows were released, or if this source has stopped and will not claim them.
         """
-        returned = self._outcomes.take_returned()
+        returned = self.outcomes.take_returned()
         if returned is None:
             return
         if returned.has_ready:
             self.wake()
         if returned.next_due_seconds is not None:
             self.wake(returned.next_due_seconds)
-        if returned.has_released or self._stopped:
+        if returned.has_released or self.is_stopped:
             self.notify_others()
 
     def notify_others(self) -> None:
         """Wake the other subscribers of this queue, also in other processes."""
-        self._owner.notify_available(self.name)
-
-    def _on_row_free(self, priority: int, row_id: RowId) -> None:
-        """Record that a row is available again.
-
-        A back end overrides this if its claims start from a remembered position.
-        """
+        self.owner.notify_available(self.name)
 
     def note_attempt(self, delivery: Delivery) -> None:
         """Store the attempt of a retry that waits in the process. Requeue it if its delay is longer than a lease."""
         self._attempt_writer.record(cast("Row", delivery))
         if self._traits.stores_delays:
             self._requeuer.check_delay(delivery)
+        self.reader.note_attempt(cast("Row", delivery))
+
+    def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
+        """See `Source.transaction`."""
+        self._check_open()
+        rows = cast("Sequence[Row]", deliveries)
+        if self._locks is not None and (locking := self._locks.transaction(rows)) is not None:
+            return locking
+        return self.reader.transaction(rows)
 
     def record_committed(self, ids: Sequence[RowId]) -> None:
         """Record that a handler's own transaction has settled these rows."""
@@ -456,12 +487,18 @@ class TableSource[Row: LeasedDelivery](Source):
         self._after_settling()
 
     async def commit_finished(self) -> None:
-        """Wait until this source has no suspects, if those of another one are about to run alone."""
-        await self.isolation.wait_for_no_suspects(lambda: self._is_claiming)
+        """Commit the claims that are transactions, because their settlements are durable only then.
+
+        With other claims, wait until this source has no suspects, if those of another one are about to run alone.
+        """
+        if self._locks is not None and self._locks.are_transactions:
+            await self._locks.commit_claims()
+        else:
+            await self.isolation.wait_for_no_suspects(lambda: self.is_claiming)
 
     def belongs_to(self, connection: object) -> bool:
         """Return whether this connection has opened the source."""
-        return connection is self._owner
+        return connection is self.owner
 
     # ---------------------------------------------------------------- requeue
 
@@ -483,12 +520,16 @@ class TableSource[Row: LeasedDelivery](Source):
         self.isolation.lose_lanes(lanes)
 
     async def _write_requeued(self, updates: Sequence[RowUpdate[Row]]) -> None:
-        await self._outcomes.apply_updates(updates)
+        if self.reader.retries is not None:
+            self.reader.retries.record(updates)
+        await self.outcomes.apply_updates(updates)
 
-    async def _flush_requeued(self) -> None:
-        if await self._requeuer.store():
+    async def flush_requeued(self) -> None:
+        """Write the messages that `requeue` has taken to the table."""
+        if self._requeuer.updates:
+            await self._requeuer.store()
             self._after_settling()
-            self._wake_for_returned()
+            self.wake_for_returned()
 
     # ------------------------------------------------------------------- loss
 
@@ -497,8 +538,11 @@ class TableSource[Row: LeasedDelivery](Source):
 
         Called by the renewer's timer, and by the pump before a late start.
         """
+        if self._locks is not None:
+            self._locks.lose_expired()
         self._renewer.warn_if_late(self.subscription)
-        self._renewer.lose_expired(self.pump)
+        share_valid_until = self.reader.check_share()
+        self._renewer.lose_expired(self.pump, has_leases=not self._traits.owns_keys, until=share_valid_until)
 
     def fall_back_on_leases(self, rows: Sequence[Row]) -> None:
         """Treat rows as leased again, because the transaction that had locked them has lost its connection."""
@@ -510,27 +554,45 @@ class TableSource[Row: LeasedDelivery](Source):
         self.drop_lost(self.in_flight.lose_all())
 
     def drop_lost(self, deliveries: Sequence[Row]) -> None:
+        """Drop lost rows from the pump's buffer, and end the claims that have locked them."""
+        self.drop_from_pump(deliveries)
+        if self._locks is not None:
+            self._locks.on_lost(deliveries)
+
+    def drop_from_pump(self, deliveries: Sequence[Row]) -> None:
         """Drop lost rows from the pump's buffer, so that no handler starts with them."""
         if not deliveries:
             return
+        deliveries = [*deliveries, *self.reader.lose_dependent_rows()]
         if self._traits.rows_lock_their_key:
             self._broken_lanes.update([row.lane for row in deliveries])
             same_lane = self.in_flight.lose_lanes(deliveries)
-            self._lost_rows.add_interrupted(same_lane, self.pump)
+            self.lost_rows.add_interrupted(same_lane, self.pump)
             deliveries = [*deliveries, *same_lane]
         self._table.log.warning("%r: the lease of %d messages in work has ended", self.subscription, len(deliveries))
-        self._outcomes.record_loss()
+        self.outcomes.record_loss()
         self._after_settling()
         # Pause the pump (`hold`) and resume it (`release`), which drops the lost rows that have not started and returns
         # them.
         self.pump.hold()
         dropped = cast("Sequence[Row]", self.pump.release(drop=_is_lost))
-        self._lost_rows.add(deliveries)
+        self.lost_rows.add(deliveries)
         self._on_dropped(dropped)
 
     def _on_dropped(self, deliveries: Sequence[Row]) -> None:
         """Record rows that were lost before their handlers started."""
-        self._lost_rows.add_unstarted(deliveries)
+        if self._locks is not None:
+            deliveries = self._locks.on_dropped(deliveries)
+        self.lost_rows.add_unstarted(deliveries)
+
+    def abandon_unstarted(self, rows: Sequence[Row]) -> None:
+        """Record that a handler's transaction cannot begin, because some of its `rows` are lost.
+
+        The others are released.
+        """
+        self.drop_lost(self.in_flight.lose(rows))
+        self._on_dropped(rows)
+        self.wake()
 
     async def _clean_up_lost_rows(self) -> None:
         """Write what must reach the table before the next claim.
@@ -539,13 +601,13 @@ class TableSource[Row: LeasedDelivery](Source):
         successfully. Both happen only if no other process has the row by now. Then the requeued messages are stored.
         """
         self._renewer.check_if_overdue()
-        if self._lost_rows.unstarted or self._lost_rows.interrupted or self._claimer.abandoned:
-            await self._lost_rows.release_finished(self._claimer, self.pump)
-        if self._outcomes.late_successes:
-            await self._outcomes.late_successes.remove_if_due()
-        await self._flush_requeued()
+        if self.lost_rows.unstarted or self.lost_rows.interrupted or self.claims.abandoned:
+            await self.lost_rows.release_finished(self.claims, self.pump)
+        if self.outcomes.late_successes.rows:
+            await self.outcomes.late_successes.remove_if_due()
+        await self.flush_requeued()
 
-    def _rows_to_skip(self) -> Mapping[RowId, str | None]:
+    def rows_to_skip(self) -> Mapping[RowId, str | None]:
         """Return the rows that the next claim must skip, although they look free in the table.
 
         Their lease has expired, but this process has handled them or still does, so a claim would run them twice. Each
@@ -558,7 +620,8 @@ class TableSource[Row: LeasedDelivery](Source):
             # An open transaction replaces the lease of its rows, so they are not renewed. A rollback frees them.
             expired |= {row.id: row.key for row in self.in_flight.unrenewed(time.monotonic())}
         # Add the rows that were handled and are not removed yet, and the lost rows whose handlers still run.
-        return dict.fromkeys(self._outcomes.late_successes) | self._lost_rows.rows_to_skip(self.pump) | expired
+        running = self.lost_rows.rows_to_skip(self.pump) if self.lost_rows.maybe_running else {}
+        return dict.fromkeys(self.outcomes.late_successes.rows) | running | expired
 
     # --------------------------------------------------------------- election
 
@@ -569,7 +632,11 @@ class TableSource[Row: LeasedDelivery](Source):
     @property
     def _has_others(self) -> bool:
         """Whether other processes may claim the same messages, as far as the back end knows."""
-        return self.candidate is not None and self.candidate.has_others
+        return self.reader.has_others if self.candidate is None else self.candidate.has_others
+
+    def leave_share(self, seconds: float) -> None:
+        """Leave its keys and permits to the other processes for some time, because its handlers cannot start."""
+        self.reader.leave_share(seconds)
 
     def has_messages(self) -> bool:
         """Return whether any claimed rows are not settled yet."""
@@ -582,7 +649,7 @@ class TableSource[Row: LeasedDelivery](Source):
     def has_capacity(self) -> bool:
         """Return whether a claimed message would start at once."""
         # `held[0]`: rows that wait for a retry or a limit.
-        return self.pump.has_idle_worker and not (self.pump.held[0] or self._stopped)
+        return self.pump.has_idle_worker and not (self.pump.held[0] or self.is_stopped)
 
     def busy_since(self) -> float | None:
         """Return None if the source could start a message now. Otherwise return the time of its last claim, or -1 for a
@@ -595,8 +662,8 @@ class TableSource[Row: LeasedDelivery](Source):
         return self._timing.claimed_at if self._timing.is_caught_up else -1.0
 
     def _notify_candidate(self) -> None:
-        """Let the leader election sample the load of this source."""
-        if self.candidate is not None:
+        """Let the leader election sample the load of this source. A lone process takes no samples."""
+        if self.candidate is not None and self.candidate.has_others:
             self.candidate.start_sampling(self)
 
     # ------------------------------------------------------------------- stop
@@ -606,23 +673,30 @@ class TableSource[Row: LeasedDelivery](Source):
         self._stop_claiming()
 
     def _stop_claiming(self) -> None:
-        self._stopped = True
+        self.is_stopped = True
         self._notify_candidate()
         self.isolation.stop()
         self._requeuer.stop()
         self._wakeup.set()
+        self.reader.stop()
+        if self._locks is not None:
+            self._locks.stop()
 
     async def flush(self, deadline: float) -> None:
-        """See `Source.flush`."""
+        """Commit the claims that are transactions, and wait for that until `deadline`. See `Source.flush`."""
         self._check_open()
+        if self._locks is not None and self._locks.are_transactions:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    await self._locks.commit_claims()
 
     async def close(self) -> None:
         """Stop the background tasks, release the rows in flight, and disconnect. Each wait has a timeout."""
-        if self._closed:
+        if self.is_closed:
             return
-        self._closed = True
+        self.is_closed = True
         self._stop_claiming()
-        self._owner.forget_source(self)
+        self.owner.forget_source(self)
         # This deadline is earlier than the pump's own deadline for closing, so that time is left to disconnect.
         deadline = asyncio.get_running_loop().time() + CLOSE_TIMEOUT_SECONDS
         try:
@@ -639,7 +713,10 @@ class TableSource[Row: LeasedDelivery](Source):
         # Shielded from cancellation. After a stall, the pump's deadline has passed too, and no longer limits this step,
         # so it has its own timeout.
         finally:
-            await to_its_end(self._finish_closing())
+            try:
+                await to_its_end(self._finish_closing())
+            finally:
+                self.reader.on_closed()
 
     async def _finish_closing(self) -> None:
         """Disconnect, and stop the remaining tasks. If this were interrupted, a session could keep its claims."""
@@ -652,29 +729,44 @@ class TableSource[Row: LeasedDelivery](Source):
             await supervisor_of(self).close(CLOSE_TIMEOUT_SECONDS)
 
     async def _stop_tasks(self) -> None:
-        await self._background_tasks.close()
+        self.reader.stop_watching()
+        await self.tasks.close()
 
     async def _release_all(self) -> None:
+        if self._locks is None:
+            await self._leave_group()
+        else:
+            await self._locks.release_all(self._leave_group)
+
+    async def _leave_group(self) -> None:
+        if not self._traits.leaving_releases_rows:
+            await self._release_rows()
+        await self.reader.leave()
+
+    async def _release_rows(self) -> None:
         """Return everything to the table: waiting retries, rows in flight, lost rows, and claims in doubt."""
         if self.subscription.ordered_by is not None:
             self._requeuer.add(self.pump.take_waiting(lambda _: True))
-        await self._flush_requeued()
+        await self.flush_requeued()
         # Rows that a handler's transaction has locked cannot be changed. Their leases are left to expire.
         if rows := [row for row in self.in_flight.rows.values() if row.id not in self.in_flight.locked_ids]:
-            await self._outcomes.release(rows, timeout=CLOSE_TIMEOUT_SECONDS / 2)
+            await self.outcomes.release(rows, timeout=CLOSE_TIMEOUT_SECONDS / 2)
             self.notify_others()
-        await self._lost_rows.release_finished(self._claimer, self.pump)
-        await self._claimer.in_doubt.search()
+        await self.lost_rows.release_finished(self.claims, self.pump)
+        await self.claims.in_doubt.search()
 
     async def _disconnect(self) -> None:
         """Close the connections of this source. Never raises."""
+        if self._locks is not None:
+            await self._locks.close()
+        await self.reader.disconnect()
 
     # ---------------------------------------------------------------- outages
 
     async def reopen(self) -> None:
         """See `Source.reopen`. Rows stay valid as long as their leases last."""
         self._check_open()
-        await self._register()  # the server may be another one, after a restore or a failover
+        await self.reader.register()  # the server may be another one, after a restore or a failover
         self._renewer.outage.record_probe()
         self._timing.want_claim()
         self._check_leases()
@@ -684,6 +776,10 @@ class TableSource[Row: LeasedDelivery](Source):
 
         `is_another_server`: the server is known to be another one, or restarted.
         """
+        if is_another_server:
+            if self._locks is not None:
+                self._locks.on_another_server()
+            self.reader.on_another_server()
         self._reconnection.record(is_another_server)
         self.wake()
 
@@ -694,19 +790,22 @@ class TableSource[Row: LeasedDelivery](Source):
         else:
             self._renewer.outage.record_shared_failure(sent_at)
 
-    async def _register(self) -> None:
-        """Reach the server again. Raises `BrokerError`."""
-        await self._table.renew([])  # without rows, this only reaches the server
-
     # ----------------------------------------------------------------- health
+
+    def gauges(self) -> Mapping[str, float]:
+        """See `Source.gauges`."""
+        return self.reader.gauges()
 
     def health(self) -> Health:
         """See `Source.health`."""
-        if self._closed:
+        return self.reader.health(self._own_health())
+
+    def _own_health(self) -> Health:
+        if self.is_closed:
             return Health(False, "closed")
         if (renewal_trouble := self._renewer.trouble).text:
             return Health(False, renewal_trouble.text, renewal_trouble.state)
-        refusal = self._outcomes.trouble
+        refusal = self.outcomes.trouble
         return Health(True) if refusal is None else Health(False, refusal, "blocked")
 
     async def due_messages(self) -> Collection[Hashable]:
@@ -715,29 +814,35 @@ class TableSource[Row: LeasedDelivery](Source):
         With an ordering or a limit per key, the keys of rows in flight are left out, because a claim may rightly skip
         them.
         """
-        if self._due_reader is None or self._must_wait:
+        if self.reader.due_reader is None:
+            return await self.reader.due_messages()
+        if self.must_wait:
             return ()
-        skipped_rows = self._rows_to_skip()
+        skipped_rows = self.claims.rows_to_skip()
         permits = self.subscription.permits
         skipped_keys: set[str | None] = set(self._awaited_locks)
         if self.subscription.ordered_by is not None or (permits is not None and permits.by_key):
             skipped_keys = {*skipped_rows.values(), *[row.key for row in self.in_flight.rows.values()]}
         return await find_claimable_rows(
-            self._due_reader, {*skipped_rows, *self.in_flight.rows}, [key for key in skipped_keys if key is not None]
+            self.reader.due_reader,
+            {*skipped_rows, *self.in_flight.rows},
+            [key for key in skipped_keys if key is not None],
         )
 
     @property
-    def _must_wait(self) -> bool:
+    def must_wait(self) -> bool:
         """Whether the source has a reason to claim nothing, even for an idle worker.
 
         Unclaimed rows are then no stall.
         """
         if self.isolation.waiting or self.isolation.current is not None or self._reconnection.awaited_ids:
             return True
-        return self._claimer.is_full or self._renewer.outage.grace_until > time.monotonic()
+        if self.claims.is_full or self._renewer.outage.grace_until > time.monotonic():
+            return True
+        return self.reader.stands_by or (self._locks is not None and self._locks.is_full)
 
     def _check_open(self) -> None:
-        if self._closed or self._owner.closed:
+        if self.is_closed or self.owner.closed:
             raise BrokerClosed(f"the source of {self.subscription!r} was closed")
 
     def __repr__(self) -> str:

@@ -1,4 +1,4 @@
-"""A source that claims the rows of a user's table by row locks (``select .. for update skip locked``).
+"""`RowLocks`: claims the rows of a user's table by row locks (``select .. for update skip locked``).
 
 A *claim* takes a few rows for this process. In this form, each claim is an open transaction that holds their locks, and
 its commit writes all their outcomes. A `LockedClaim` passes through these states:
@@ -11,7 +11,7 @@ If the table has a lease column, a claim ends after `MAX_CLAIM_SECONDS` at the l
 *lease*: an expiry time that the process renews. Otherwise a claim lasts as long as its slowest row. So claims start
 with one row per worker, and only grow while they end quickly and rows are left.
 
-The base class renews the rows in flight. For a locked row, that is a ping on the claim's connection. Without pings, the
+The source renews the rows in flight. For a locked row, that is a ping on the claim's connection. Without pings, the
 server ends the session, which frees the rows of a suspended process. A claim that ends after `MAX_CLAIM_SECONDS` needs
 no ping. So its connection, which has no `RenewalTimeouts`, cannot delay the renewal of leased rows.
 
@@ -26,20 +26,21 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from typing import Final, Protocol
 
-from streamfw.broker import Subscription
+from streamfw.broker import UnitOfWork
+from streamfw.brokerkit.leases.locks import Locks
 from streamfw.brokerkit.leases.rows import Claim, RowId, Version
-from streamfw.brokerkit.leases.source import SourceOwner, SourceSettings
 from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, FailureType, RowUpdate
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.outcome import ACK
 
+from .reader import RowReader, RowSource, TableAccess
 from .rows import OwnTableStatements, SkippedRows, TableRow
-from .source import RowSource, TableAccess
 
 MAX_CLAIM_SECONDS = 1.0
 _QUICK_CLAIM_SECONDS: Final = 0.25  # a claim has to end within this time, for the next one to be larger
@@ -82,45 +83,57 @@ class LockedClaim:
         self.timer: asyncio.TimerHandle | None = None  # ends the claim after `MAX_CLAIM_SECONDS`
 
 
-class RowLockSource(RowSource):
-    """One subscription that claims rows by row locks.
+class RowLocks(Locks[TableRow]):
+    """The claims of one source that locks its rows.
 
     - `access`: has the statements outside of a claim.
     - `begin`: returns a new transaction, which calls its argument if its connection ends.
     - `max_claims`: the largest number of claims at a time.
-
-    With transactional handlers, each claim is one handler's transaction; see `claim_of`.
+    - `new_unit`: returns a handler's unit of work in the claim of its rows; see `claim_of`.
+    - `sees_locks`: a claim passes over locked rows by itself. Otherwise it must be told which rows our claims have.
     """
+
+    are_transactions = True
 
     def __init__(
         self,
-        owner: SourceOwner,
-        subscription: Subscription,
-        settings: SourceSettings,
+        source: RowSource,
         access: TableAccess,
         begin: Callable[[Callable[[], None]], ClaimTransaction],
         max_claims: int,
+        new_unit: Callable[[RowLocks, Sequence[TableRow]], AbstractAsyncContextManager[UnitOfWork]],
+        *,
+        sees_locks: bool,
     ) -> None:
-        super().__init__(owner, subscription, settings, replace(access, rows=_RowLockStatements(self, access.rows)))
+        subscription = source.subscription
+        self.source = source
         self._direct = access.rows  # the statements that run outside of any claim's transaction
         self._begin = begin
         self._max_claims = max_claims
+        self._new_unit = new_unit
+        self._sees_locks = sees_locks
         # A claim that lasts too long ends, and its unfinished rows get leases.
         self._falls_back_to_lease = access.table.leased_until is not None and not subscription.transactional
         self._min_claim_size = (subscription.batch or 1) * (1 if subscription.transactional else subscription.workers)
         self._claim_size = self._min_claim_size  # rows; adapts to how long the claims last
         self._claims: dict[int, LockedClaim] = {}  # by token
-        self._commit_tasks = supervisor_of(self).child()
+        self._commit_tasks = supervisor_of(source).child()
+        rows = _RowLockStatements(self, access.rows)
+        self.reader = RowReader(source, replace(access, rows=rows, locks=self, skip_rule=self._rows_to_skip))
 
     @property
-    def _must_wait(self) -> bool:
-        return super()._must_wait or (bool(self.in_flight.rows) and len(self._claims) >= self._max_claims)
+    def may_claim(self) -> bool:
+        """See `Locks.may_claim`."""
+        return len(self._claims) < self._max_claims
 
-    async def _due_or_wait(self) -> bool:
-        if len(self._claims) < self._max_claims:
-            return await super()._due_or_wait()
-        await self._wait_for_wakeup(asyncio.get_running_loop().time() + self._poll_seconds)
-        return False
+    @property
+    def is_full(self) -> bool:
+        """See `Locks.is_full`."""
+        return bool(self.source.in_flight.rows) and not self.may_claim
+
+    def transaction(self, rows: Sequence[TableRow]) -> AbstractAsyncContextManager[UnitOfWork]:
+        """Return a handler's unit of work, which runs in the transaction that locks its rows."""
+        return self._new_unit(self, rows)
 
     async def lock_rows(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
         """Claim rows in a new transaction."""
@@ -133,9 +146,9 @@ class RowLockSource(RowSource):
                 raise BrokerUnavailable("the connection of a claim was lost before its first handler began")
             # A row to skip was locked: another claim of this source has freed it during the query. Give up this claim,
             # and try again.
-            if (skipped := self._rows_to_skip()) and any(row.id in skipped for row in rows):
+            if (skipped := self.reader.claimer.rows_to_skip()) and any(row.id in skipped for row in rows):
                 rows = []  # a commit without rows frees the locks
-                self.wake()
+                self.source.wake()
             if not rows:
                 locked.is_open = False
                 await locked.transaction.commit((), ())
@@ -166,12 +179,10 @@ class RowLockSource(RowSource):
         locked = self.claim_of(row)
         return locked is not None and not locked.is_on_former_server
 
-    def reconnected(self, is_another_server: bool) -> None:
-        """Record a replaced connection. On the same server, the claims on other connections keep their locks."""
-        if is_another_server:
-            for locked in self._claims.values():
-                locked.is_on_former_server = True
-        super().reconnected(is_another_server)
+    def on_another_server(self) -> None:
+        """Record that no claim keeps other processes from its rows any more."""
+        for locked in self._claims.values():
+            locked.is_on_former_server = True
 
     async def record_updates(self, updates: Sequence[RowUpdate[TableRow]]) -> list[RowUpdate[TableRow]]:
         """Record outcomes in their claims.
@@ -210,15 +221,15 @@ class RowLockSource(RowSource):
                 locked.updates, list(locked.rows.values()) if self._falls_back_to_lease else ()
             )
         except BrokerError as error:
-            self._table.log.warning("%r: a claim could not be ended: %s", self, error)
+            self._direct.log.warning("%r: a claim could not be ended: %s", self.source, error)
             await self.end_without_commit(locked)
             return
         # Without leases, the commit has unlocked the rows that have no outcome yet.
         if not self._falls_back_to_lease:
-            self.drop_lost(self.in_flight.lose(list(locked.rows.values())))
+            self.source.drop_lost(self.source.in_flight.lose(list(locked.rows.values())))
         if time.monotonic() - locked.started_at > _QUICK_CLAIM_SECONDS:
             self._claim_size = max(self._min_claim_size, self._claim_size // 4)
-        elif len(locked.updates) >= self._claim_size and not self.subscription.transactional:
+        elif len(locked.updates) >= self._claim_size and not self.source.subscription.transactional:
             self._claim_size *= 2
         await self._finish_claim(locked)
 
@@ -236,13 +247,13 @@ class RowLockSource(RowSource):
         if locked.is_open:
             locked.is_open = False
             if locked.token:
-                self.drop_lost(self.in_flight.lose(list(locked.rows.values())))
+                self.source.drop_lost(self.source.in_flight.lose(list(locked.rows.values())))
                 self._commit_tasks.spawn("ending a claim", self.end_without_commit(locked))
 
     async def end_without_commit(self, locked: LockedClaim) -> None:
         """End a claim whose transaction has not written the recorded outcomes, and write them. Other rows are lost."""
         locked.is_open = False
-        self.drop_lost(self.in_flight.lose(list(locked.rows.values())))
+        self.source.drop_lost(self.source.in_flight.lose(list(locked.rows.values())))
         try:
             await locked.transaction.discard()
             if not locked.is_written:
@@ -266,8 +277,8 @@ class RowLockSource(RowSource):
             reason = f"the outcomes of {len(updates)} messages could not be written, so they come again: {error}"
             if failure == "refused":
                 reason = f"the table refuses the outcome of message {updates[0].row.message_id!r}: {error}"
-                self.retries.record_refusal(updates[0].row.id, None, reason)
-            self._table.log.warning("%r: %s", self, reason)
+                self.reader.retries.record_refusal(updates[0].row.id, None, reason)
+            self._direct.log.warning("%r: %s", self.source, reason)
 
     async def _finish_claim(self, locked: LockedClaim) -> None:
         """Close a claim's transaction, forget the claim, and plan a claim for the rows that it has returned."""
@@ -282,21 +293,24 @@ class RowLockSource(RowSource):
             if action not in (DONE, DEAD):  # only now, after the commit, can they be claimed again
                 # A delay becomes 1 ms, because part of it has passed. The claim that follows finds out when the row is
                 # really due.
-                self._outcomes.record_returned(row.priority, row.id, action, delay and 0.001)
-        self._wake_for_returned()
-        self._wakeup.set()
+                self.source.outcomes.record_returned(row.priority, row.id, action, delay and 0.001)
+        self.source.wake_for_returned()
+        self.source.end_wait()
 
-    def _rows_to_skip(self) -> SkippedRows:
-        """Return the rows that a claim must skip, also those whose outcomes are being written after a rollback."""
-        being_written = [
-            update.row.id for locked in self._claims.values() if not locked.is_open for update in locked.updates
-        ]
-        return {**dict.fromkeys(being_written), **super()._rows_to_skip()}
+    def _rows_to_skip(self, skipped: SkippedRows, _: Collection[RowId]) -> SkippedRows:
+        """Add the rows whose outcomes are being written after a rollback. Without `sees_locks`, add all locked rows."""
+        claims = self._claims.values()
+        if self._sees_locks:
+            ids = [update.row.id for locked in claims if not locked.is_open for update in locked.updates]
+        else:
+            ids = [
+                row_id for locked in claims for row_id in (*locked.rows, *[update.row.id for update in locked.updates])
+            ]
+        return {**dict.fromkeys(ids), **skipped}
 
-    def drop_lost(self, deliveries: Sequence[TableRow]) -> None:
-        """Drop lost rows from the pump's buffer. The claim of a lost row ends as a whole."""
-        super().drop_lost(deliveries)
-        for locked in {self.claim_of(row) for row in deliveries}:
+    def on_lost(self, rows: Sequence[TableRow]) -> None:
+        """End the claim of each lost row as a whole."""
+        for locked in {self.claim_of(row) for row in rows}:
             if locked is not None:
                 self._on_claim_broken(locked)
 
@@ -305,7 +319,7 @@ class RowLockSource(RowSource):
 
         They can be claimed again when its other rows have an outcome.
         """
-        super().drop_lost(self.in_flight.lose(rows))
+        self.source.drop_from_pump(self.source.in_flight.lose(rows))
         locked = self.claim_of(rows[0])
         if locked is None:
             return
@@ -314,7 +328,7 @@ class RowLockSource(RowSource):
         if not locked.rows:
             self._commit_soon(locked)
 
-    async def commit_finished(self) -> None:
+    async def commit_claims(self) -> None:
         """End the claims that can end, and wait for it."""
         for locked in list(self._claims.values()):
             # A claim can end if its unfinished rows can get leases, or if it has none. While closing, it can also end
@@ -322,25 +336,18 @@ class RowLockSource(RowSource):
             if (
                 self._falls_back_to_lease
                 or not locked.rows
-                or (self._closed and self.in_flight.locked_ids.isdisjoint(locked.rows))
+                or (self.source.is_closed and self.source.in_flight.locked_ids.isdisjoint(locked.rows))
             ):
                 self._commit_soon(locked)
         await self._commit_tasks.wait()
 
-    async def flush(self, deadline: float) -> None:
-        """Commit the claims that can end, and wait for that until `deadline`."""
-        self._check_open()
-        try:
-            async with asyncio.timeout_at(deadline):
-                await self.commit_finished()
-        except TimeoutError:
-            pass
+    async def release_all(self, release_others: Callable[[], Awaitable[None]]) -> None:
+        """Let the source record the release of its rows, and commit that."""
+        await release_others()
+        await self.commit_claims()
 
-    async def _release_all(self) -> None:
-        await super()._release_all()
-        await self.commit_finished()
-
-    async def _disconnect(self) -> None:
+    async def close(self) -> None:
+        """Discard the remaining claims."""
         # Left by a handler that did not finish, or a server that does not answer.
         for locked in list(self._claims.values()):
             locked.is_open = False
@@ -348,26 +355,26 @@ class RowLockSource(RowSource):
 
 
 class _RowLockStatements:
-    """The statements that the base class calls, adapted to row locks. It implements `OwnTableStatements`.
+    """The statements that the source calls, adapted to row locks. It implements `OwnTableStatements`.
 
     An outcome is recorded in its row's claim while that is open. Everything else goes to `direct`, the statements
     outside of a claim.
     """
 
-    def __init__(self, source: RowLockSource, direct: OwnTableStatements) -> None:
-        self._source = source
+    def __init__(self, locks: RowLocks, direct: OwnTableStatements) -> None:
+        self._locks = locks
         self._direct = direct
         self.log = direct.log
 
     async def claim(self, limit: int, max_inline_bytes: int, claim: Claim, skipped: SkippedRows) -> list[TableRow]:
-        return await self._source.lock_rows(limit, max_inline_bytes, claim, skipped)
+        return await self._locks.lock_rows(limit, max_inline_bytes, claim, skipped)
 
     async def acknowledge(self, rows: Sequence[TableRow]) -> int:
-        late = await self._source.record_updates([RowUpdate(row, DONE, 0.0, ACK) for row in rows])
+        late = await self._locks.record_updates([RowUpdate(row, DONE, 0.0, ACK) for row in rows])
         return len(rows) - len(late) + (await self._direct.acknowledge([update.row for update in late]) if late else 0)
 
     async def write(self, updates: Sequence[RowUpdate[TableRow]], timeout: float | None = None) -> Collection[RowId]:
-        late = await self._source.record_updates(updates)
+        late = await self._locks.record_updates(updates)
         recorded = {update.row.id for update in updates}.difference([update.row.id for update in late])
         # The claim of these rows is over, so another process may have them by now. Write only what is safe: an outcome
         # that a lease protects, or an acknowledgement.
@@ -376,8 +383,8 @@ class _RowLockStatements:
 
     async def renew(self, rows: Sequence[TableRow]) -> Collection[RowId]:
         """Ping the claims of locked rows, and renew the rows that have a lease. Return the ids of both."""
-        claims = {locked for row in rows if (locked := self._source.claim_of(row)) is not None and locked.is_open}
-        await asyncio.gather(*map(self._source.ping, claims), return_exceptions=True)
+        claims = {locked for row in rows if (locked := self._locks.claim_of(row)) is not None and locked.is_open}
+        await asyncio.gather(*map(self._locks.ping, claims), return_exceptions=True)
         locked_ids = {row.id for row in rows if not row.fences and not row.lost}
         leased = [row for row in rows if row.fences]
         # Without rows, only reach the server.
@@ -388,7 +395,7 @@ class _RowLockStatements:
 
         The claims are asked first, because no query sees the leases of a claim before it has committed.
         """
-        locked_ids = {row.id for row in rows if self._source.holds(row)}
+        locked_ids = {row.id for row in rows if self._locks.holds(row)}
         leased = [row for row in rows if row.fences and row.id not in locked_ids]
         return locked_ids.union(await self._direct.find_owned(leased))
 
@@ -412,7 +419,7 @@ class _RowLockStatements:
 
         A row's own claim does not block its outcome: that claim waits for the outcome before it ends.
         """
-        claimed = {row.id for row in rows if self._source.claim_of(row) is not None}
+        claimed = {row.id for row in rows if self._locks.claim_of(row) is not None}
         others = [row for row in rows if row.id not in claimed]
         if not others:
             return claimed

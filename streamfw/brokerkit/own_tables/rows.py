@@ -36,7 +36,7 @@ class TableRow(LeasedDelivery, gc=False, kw_only=True):
     """A claimed row. `attempt` includes this delivery.
 
     - `fences`: the values of which one is in the table while the row is ours.
-    - `leased_at`: without a token column, the first fence and the monotonic time at which it was requested.
+    - `leased_at`: the first expiry of its lease, and the monotonic time at which that was requested.
     - `fault`: why it cannot be delivered. It then becomes a dead letter.
     - `due`: the later of its times for ``created=`` and ``due=``.
     - `expired`: its previous lease had expired, so a process may have crashed with it. `moves`: how many failovers the

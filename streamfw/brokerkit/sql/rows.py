@@ -88,7 +88,7 @@ class SqlRows(FencedRows):
         self._ids_per_statement = 1000 if len(layout.ids) == 1 else 200
         self._in_doubt = deque[list[TableRow]](maxlen=16)  # the rows of claims whose commit had no reply
         self.in_flight: Mapping[RowId, TableRow] = {}
-        """The unsettled rows of a `LeaseSource`, which sets this. It stays empty for claims by row locks."""
+        """The unsettled rows of the source; `lease_source` sets this. It stays empty for claims by row locks."""
         self.skipped_keys: Collection[object] = ()
         """The keys that the last claim has skipped."""
         self.has_listed_all = False

@@ -14,8 +14,8 @@ from typing import NamedTuple, Self
 
 from streamfw.brokerkit.leases.lock_watch import LockWatch
 from streamfw.brokerkit.leases.source import SourceOwner
+from streamfw.brokerkit.own_tables.reader import RowSource
 from streamfw.brokerkit.own_tables.rows import TableRow
-from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.errors import BrokerUnavailable, LeaseLost, PublishError
 from streamfw.message import Outgoing

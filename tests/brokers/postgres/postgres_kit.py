@@ -18,8 +18,8 @@ from streamfw.outcome import ACK, Outcome
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.connection import PostgresConnection
 from streamfw_postgres.consume.deliveries import PostgresDelivery
-from streamfw_postgres.consume.queue_source import QueueSource
-from streamfw_postgres.rowlock.source import RowLockSource
+from streamfw_postgres.consume.reader import QueueSource
+from streamfw_postgres.rowlock.source import QueueRowLocks
 from tests.services.postgres import Postgres
 
 BIG = 64 * 1024 * 1024
@@ -121,22 +121,28 @@ def bodies(deliveries: Sequence[Delivery]) -> list[bytes]:
     return [delivery.body for delivery in deliveries]
 
 
+def _connections(source: QueueSource) -> list[Any]:
+    reader = source.reader
+    holders = reader.locks.open_claims.connections.all if isinstance(reader.locks, QueueRowLocks) else []
+    return [reader.group.claim_connection, reader.group.settle_connection, *(holder.borrowed for holder in holders)]
+
+
+def sent_by(source: QueueSource) -> int:
+    """Return the number of statements sent on a source's connections, without handlers' transactions."""
+    return sum(connection.statements for connection in _connections(source))
+
+
 async def abandon(source: QueueSource) -> None:
     """End a source as a killed process does: nothing is given back, nothing is settled any more."""
     await source._renewer.close()
-    if source._shards is not None:
-        await source._shards.close()
-    holders = source.open_claims.connections.all if isinstance(source, RowLockSource) else []
-    for role in (
-        source._group.claim_connection,
-        source._group.settle_connection,
-        *(holder.borrowed for holder in holders),
-    ):
+    if source.reader._shards is not None:
+        await source.reader._shards.close()
+    for role in _connections(source):
         await role.close()
-    source._host.forget_source(source)
+    source.owner.forget_source(source)
     source.isolation.close()  # a new process knows nothing of the old one's suspects
     source.pump.solo.quit(source.pump)
-    source._closed = True
+    source.is_closed = True
 
 
 class RecordingPump(NoPump):

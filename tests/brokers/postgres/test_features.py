@@ -80,5 +80,5 @@ UNUSED = (
 def test_a_plain_app_loads_no_feature_that_it_does_not_use(database, migrated):
     command = [sys.executable, "-c", PLAIN_APP, database.dsn]
     loaded = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.split()
-    assert "streamfw_postgres.lease.source" in loaded
+    assert "streamfw_postgres.consume.reader" in loaded
     assert [name for name in UNUSED.split() if f"streamfw_postgres.{name}" in loaded] == []

@@ -70,7 +70,7 @@ async def test_many_messages_are_renewed_and_kept_over_a_reopening(provider, cli
     async with member(provider, workers=MANY) as worker:
         taken = await worker.take(MANY)
         await worker.source.reopen()
-        assert len(await worker.source._pending.renew(taken)) == MANY
+        assert len(await worker.source.reader.table.renew(taken)) == MANY
 
 
 async def test_an_operator_retries_and_purges_many_messages(provider, client):

@@ -48,7 +48,7 @@ async def resting(server):
     async with member(server) as idle:
         taking = asyncio.create_task(idle.take(1))
         try:
-            await eventually(lambda: idle.source._idle_group is not None)
+            await eventually(lambda: idle.source.reader._idle_group is not None)
             yield idle, taking
         finally:
             taking.cancel()
@@ -96,7 +96,9 @@ async def test_a_new_message_waits_for_no_check(own_redis, client, monkeypatch):
 async def test_the_check_finds_what_no_wake_up_announces(own_redis, client, monkeypatch, stream, left_by):
     async with resting(own_redis) as (idle, taking):
         monkeypatch.setattr(
-            idle.source._watcher, "_wake_sources", lambda first_ids: idle.source._watcher._positions.clear()
+            idle.source.reader._watcher,
+            "_wake_sources",
+            lambda first_ids: idle.source.reader._watcher._positions.clear(),
         )
         client.xadd(stream, {"body": b"left"})
         if left_by == "a crashed process":
@@ -132,15 +134,15 @@ async def test_a_source_that_rests_stays_present(own_redis, client, sent):
 async def test_a_source_that_rests_learns_of_a_new_group(own_redis, client):
     """It creates the groups that it knows again if the server loses them."""
     async with resting(own_redis) as (idle, _), member(own_redis, "other"):
-        await eventually(lambda: b"other" in idle.source._pending._streamfw_groups)
+        await eventually(lambda: b"other" in idle.source.reader.table._streamfw_groups)
 
 
 async def test_a_source_that_rests_learns_of_other_processes(own_redis):
     """While its workers are busy, it leaves new messages to them."""
     async with resting(own_redis) as (idle, _):
         async with resting(own_redis):
-            await eventually(lambda: idle.source._has_others)
-        await eventually(lambda: not idle.source._has_others)
+            await eventually(lambda: idle.source.reader.has_others)
+        await eventually(lambda: not idle.source.reader.has_others)
 
 
 async def test_a_lost_group_is_created_again(own_redis, client):

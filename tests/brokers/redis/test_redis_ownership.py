@@ -29,10 +29,10 @@ async def test_a_former_owner_changes_nothing(own_redis, client):
         await heir.take(1)
         recovered = script_keys("orders", "default")[3]
         before = owners(client), client.hgetall(recovered)
-        assert not await former.source._pending.renew([old])
+        assert not await former.source.reader.table.renew([old])
         old.attempt = 7
-        await former.source._pending.store_attempts([old])
-        await former.source._pending.store_recovered(old, 5)
+        await former.source.reader.table.store_attempts([old])
+        await former.source.reader.table.store_recovered(old, 5)
         for outcome in (Retry(0), Retry(3600), RELEASE, Drop(), DeadLetter("late")):
             assert [type(error) for error in await former.settle([old], outcome)] == [LeaseLost]
         await former.close()
@@ -48,7 +48,7 @@ async def test_a_lost_delivery_does_not_settle_the_next_one_of_its_process(own_r
         expire(client)
         old.claim.until = 0.0
         one.source._check_leases()
-        await one.source._pending.sweep()
+        await one.source.reader.table.sweep()
         assert [type(error) for error in await one.settle([old], Retry(0))] == [LeaseLost]
         (new,) = await one.take(1)
         before = owners(client)
@@ -60,7 +60,7 @@ async def test_a_lost_delivery_does_not_settle_the_next_one_of_its_process(own_r
 async def test_an_entry_that_no_handler_has_seen_is_released_before_the_next_claim(own_redis):
     async with member(own_redis, ordered_by="key") as process:
         await process.send("orders", b"first", key="a")
-        process.source._claimer.abandon(await process.take(1))
+        process.source.claims.abandon(await process.take(1))
         await process.send("orders", b"second", key="a")
         (entry,) = await process.source.fetch(1, 10**6)
         assert (entry.body, entry.attempt) == (b"first", 1)
@@ -68,7 +68,7 @@ async def test_an_entry_that_no_handler_has_seen_is_released_before_the_next_cla
 
 async def test_a_join_that_arrives_late_releases_nothing(own_redis, client):
     async with member(own_redis) as one:
-        pending = one.source._pending
+        pending = one.source.reader.table
         late = pending.epoch, pending._lease_ms, pending._presence_ms, 0, 0
         await one.source.reopen()
         await one.send("orders", b"x")
@@ -111,7 +111,7 @@ async def test_a_repeated_release_spares_a_claim_whose_answer_is_on_its_way(own_
     async with member(own_redis) as one:
         await one.send("orders", b"x")
         (old,) = await one.take(1)
-        pending = one.source._pending
+        pending = one.source.reader.table
         run = pending.run
         repeats = []
 

@@ -26,7 +26,7 @@ async def test_many_acknowledgements_leave_nothing_of_an_entry_with_a_history(ow
             (first,) = await worker.take(1)
         else:
             first.recovered = 1
-            await worker.source._pending.store_recovered(first, 1)
+            await worker.source.reader.table.store_recovered(first, 1)
         await worker.acknowledge([*others, first])
         assert [client.xpending(stream, "default")["pending"] for stream in (SHARED, OWN)] == [0, 0]
         assert not client.hgetall(RECOVERED)
@@ -44,7 +44,7 @@ async def test_a_copy_has_only_the_counted_attempts(own_redis, client):
         # Its process tries it once more by itself, and dies.
         entry.attempt = 4
         first.source.pump.pause_left = lambda delivery: 0
-        await first.source._pending.store_attempts([entry])
+        await first.source.reader.table.store_attempts([entry])
         expire(client, name=OWN)
         assert [entry.attempt for entry in await heir.take(1)] == [5]
 
@@ -57,12 +57,12 @@ async def test_a_delayed_sweep_spares_the_leases_that_have_expired_meanwhile(own
         await owner.send("orders", b"x")
         (entry,) = await owner.take(1)
         (consumer,) = owners()
-        await other.source._pending.sweep()  # learns the server's clock
+        await other.source.reader.table.sweep()  # learns the server's clock
         client.xclaim(SHARED, "default", consumer, 0, [entry.id], idle=3600_000, justid=True)
 
         with monkeypatch.context() as patch:
             patch.setattr(pending_entries, "time", SimpleNamespace(monotonic=lambda: time.monotonic() - 3600))
-            await other.source._pending.sweep()  # as if it had been sent an hour ago
+            await other.source.reader.table.sweep()  # as if it had been sent an hour ago
         assert owners() == [consumer]
-        await other.source._pending.sweep()
+        await other.source.reader.table.sweep()
         assert owners() == [b"released"]

@@ -389,7 +389,7 @@ async def test_scripts_use_only_the_keys_that_they_declare(own_redis, client):
             await one.send("orders", b"x", b"y", bytes(70_000))
             await one.send("orders", b"later", delay=0.01)
             taken, (held,) = await one.take(4), await other.take(1)
-            await other.source._pending.store_attempts([held])
+            await other.source.reader.table.store_attempts([held])
             for entry, outcome in zip(taken, (Retry(3600), DeadLetter("no"), RELEASE, ACK), strict=True):
                 await one.settle([entry], outcome)
             await one.connection.queues()

@@ -305,7 +305,7 @@ def lose_to_a_rival(client):
 async def let_it_stand_by(one, client):
     await one.expect_nothing(0)
     for lost in range(standby.LOSSES_UNTIL_STANDBY):
-        await eventually(lambda: one.connection._watcher._positions and one.source._lost_races == lost)  # noqa: B023
+        await eventually(lambda: one.connection._watcher._positions and one.source.reader._lost_races == lost)  # noqa: B023
         lose_to_a_rival(client)
     await eventually(lambda: one.connection._standby._positions)
 
@@ -321,7 +321,7 @@ async def test_a_source_that_keeps_losing_is_not_woken_by_entries(own_redis, cli
         assert "evalsha" not in calls(client) and calls(client).get("xread", 0) <= 1
 
         one.source.wake()  # as its poll does
-        await eventually(lambda: one.source._lost_races == standby.LOSSES_UNTIL_STANDBY + 1)
+        await eventually(lambda: one.source.reader._lost_races == standby.LOSSES_UNTIL_STANDBY + 1)
         one.source.wake()
         await eventually(lambda: not one.connection._standby._positions)  # because the stream has become quiet
         client.xadd("orders", {"body": "1"})
@@ -333,7 +333,7 @@ async def test_a_source_that_stands_by_races_again_after_some_polls(own_redis, c
     async with member(own_redis, settings={"poll": 600}) as one:
         await let_it_stand_by(one, client)
         for polls in range(standby.MAX_STANDBY_POLLS):
-            await eventually(lambda: one.source._lost_races == standby.LOSSES_UNTIL_STANDBY + polls)  # noqa: B023
+            await eventually(lambda: one.source.reader._lost_races == standby.LOSSES_UNTIL_STANDBY + polls)  # noqa: B023
             lose_to_a_rival(client)
             one.source.wake()
         await eventually(lambda: not one.connection._standby._positions)
@@ -493,7 +493,7 @@ async def test_the_entries_of_a_killed_process_wait_when_their_leases_end(own_re
 
 async def test_names_and_groups_that_are_equal_when_joined(own_redis):
     async with member(own_redis, "c", name="a:b") as one, member(own_redis, "b:c", name="a") as two:
-        assert not set(one.source._pending.keys) & set(two.source._pending.keys)
+        assert not set(one.source.reader.table.keys) & set(two.source.reader.table.keys)
 
 
 async def test_after_a_loss_of_data_nothing_is_trimmed_before_the_other_groups_are_back(own_redis, client):
@@ -511,7 +511,7 @@ async def test_a_group_that_returns_as_a_new_process_after_a_loss_of_data_misses
     async with member(own_redis, "running") as running:
         async with member(own_redis, "away"):
             if known:
-                await running.source._pending.sweep()
+                await running.source.reader.table.sweep()
         client.flushall()
         sent = await running.send("orders", *numbered(5))
         await running.source.reopen()
@@ -528,7 +528,7 @@ async def test_a_crash_costs_a_waiting_key_neither_an_attempt_nor_its_pause(own_
         await first.send("orders", b"running", key="other")
         entry, _, _ = await first.take(3)
         entry.attempt, first.source.pump.pause_left = 2, lambda delivery: 3600
-        await first.source._pending.store_attempts([entry])
+        await first.source.reader.table.store_attempts([entry])
         expire(client)
         again = []
         while len(again) < 3:

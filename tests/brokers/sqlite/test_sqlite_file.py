@@ -225,7 +225,7 @@ async def test_a_claim_does_not_overtake_a_row_that_leaves_meanwhile(file, monke
     async with file.broker().connect() as connection:
         await connection.publish(messages(b"1", b"2", key="a") + messages(b"3", key="b"))
         source = await connection.open(Subscription("orders", ordered_by="key"))
-        (first,), claim = await source.fetch(1, 10**9), source.rows.claim
+        (first,), claim = await source.fetch(1, 10**9), source.reader.table.claim
 
         async def overtaken(*arguments):
             rows = await claim(*arguments)
@@ -235,7 +235,7 @@ async def test_a_claim_does_not_overtake_a_row_that_leaves_meanwhile(file, monke
                 source.requeue([Waiting(first, 3600.0, holds_key=True)])
             return rows
 
-        monkeypatch.setattr(source.rows, "claim", overtaken)
+        monkeypatch.setattr(source.reader.table, "claim", overtaken)
         assert [one.body for one in await source.fetch(2, 10**9)] == [b"3"]
 
 

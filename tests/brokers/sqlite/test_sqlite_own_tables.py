@@ -72,7 +72,7 @@ async def test_the_time_of_a_lease_fences_its_settlement(file, time):
         source = await connection.open(Subscription("job", source=QueueTable("job", **LEASED)))
         taken = await source.fetch(2, 10**6)
         async with connection.transaction():  # so the renewal is owed, and the rollback pays
-            assert await source.rows.renew(taken) == {1, 2}
+            assert await source.reader.table.renew(taken) == {1, 2}
         file.script("update job set until = 99999999999 where id = 2")
         errors = await source.settle([Settlement(one, ACK) for one in taken])
     assert [error.delivery.id for error in errors] == file.column("select id from job") == [2]
@@ -142,7 +142,7 @@ async def test_the_next_due_time_is_the_one_that_a_claim_sees(file, monkeypatch,
     monkeypatch.setattr(_SqliteSession, "now", new_year)
     async with file.broker().connect() as connection:
         source = await connection.open(Subscription("job", source=QueueTable("job", **LEASED, due="due")))
-        assert [await source.rows.next_due(monotonic()) for _ in range(2)] == [seconds] * 2
+        assert [await source.reader.table.next_due(monotonic()) for _ in range(2)] == [seconds] * 2
     assert caplog.text.count("is never due") == (seconds is None)
 
 

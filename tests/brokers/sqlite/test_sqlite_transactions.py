@@ -91,7 +91,7 @@ async def test_a_long_transaction_costs_no_other_lease(file, commits):
         file.script("update streamfw_message set leased_until = 1")
         async with connection.transaction() as unit:
             await unit.connection.execute("insert into sale values (1)")
-            assert await source.rows.renew([delivery]) == {delivery.id}, "it does not wait for the transaction"
+            assert await source.reader.table.renew([delivery]) == {delivery.id}, "it does not wait for the transaction"
             if commits:
                 await unit.finish(ACK)
         assert file.column("select leased_until > 1 from streamfw_message") == [1]

@@ -245,7 +245,9 @@ async def test_a_failed_ping_loses_the_rows_of_its_claim(db, form):
     await db.fill(1)
     async with db.opened(jobs(form)) as source:
         (row,) = await fetch(source)
-        source.claim_of(row).transaction.ping = AsyncMock(side_effect=BrokerUnavailable("the connection was lost"))
+        source.reader.locks.claim_of(row).transaction.ping = AsyncMock(
+            side_effect=BrokerUnavailable("the connection was lost")
+        )
         assert not await source._table.renew([row])
         assert row.lost
 
@@ -258,7 +260,7 @@ async def test_a_silent_claim_does_not_stop_the_renewal_of_a_leased_row(db, form
         (leased,) = await fetch(source, 1)
         await source.commit_finished()
         (locked,) = await fetch(source, 1)
-        source.claim_of(locked).transaction.ping = asyncio.Event().wait
+        source.reader.locks.claim_of(locked).transaction.ping = asyncio.Event().wait
         renewed = await asyncio.wait_for(source._table.renew([leased, locked]), PATIENCE)
         assert set(renewed) == {leased.id, locked.id}
 
@@ -281,7 +283,7 @@ async def test_a_row_is_ours_while_its_claim_commits_its_lease(db, form, monkeyp
     await db.fill(1)
     async with db.opened(jobs(form, leased_until="locked_until")) as source:
         (row,) = await fetch(source)
-        source._direct.set_fences([row], row.claim, [10**15], 0.0)
+        source.reader.locks._direct.set_fences([row], row.claim, [10**15], 0.0)
         assert set(await source._table.find_owned([row])) == {row.id}
 
 
@@ -290,7 +292,7 @@ async def test_a_stale_delivery_that_was_blocked_does_not_block_the_next_claim_o
     await db.fill(3)
     async with db.opened(jobs(form)) as source:
         stale = await fetch(source)
-        await source.end_without_commit(source.claim_of(stale[0]))
+        await source.reader.locks.end_without_commit(source.reader.locks.claim_of(stale[0]))
         async with db.transaction(f"select id from job where id = {stale[0].id} for update"):
             assert [type(error) for error in await ack(source, stale[:1])] == [SettleBlocked]
         source.wake()

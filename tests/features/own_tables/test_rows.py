@@ -11,7 +11,7 @@ import pytest
 from streamfw import Attempt, Batch, DeadLetter, Message, QueueTable, Retry, SharedCommit, subscriber
 from streamfw.administration import Administration, Retrying
 from streamfw.broker import Subscription
-from streamfw.brokerkit.own_tables.source import RowSource
+from streamfw.brokerkit.own_tables.reader import RowReader
 from streamfw.inbox import Inbox
 from tests.helpers import eventually, pumps_of
 
@@ -354,13 +354,13 @@ async def test_an_inbox_does_not_drop_a_new_row_with_an_old_id(db):
 
 
 async def test_a_due_row_in_work_is_not_looked_for_again_and_again(db, form, monkeypatch):
-    next_due, looks = RowSource._seconds_until_due, []
+    next_due, looks = RowReader._seconds_until_due, []
 
     async def noted(source):
         looks.append(await next_due(source))
         return looks[-1]
 
-    monkeypatch.setattr(RowSource, "_seconds_until_due", noted)
+    monkeypatch.setattr(RowReader, "_seconds_until_due", noted)
 
     @subscriber(jobs(form), workers=2)
     async def handle(job: Job) -> None:

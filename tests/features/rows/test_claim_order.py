@@ -145,7 +145,7 @@ async def test_a_retry_holds_back_only_its_key_in_its_group(claims, failing_keys
                     await group.acknowledge([delivery])
                 elif claims.order:
                     group.source.requeue([Waiting(delivery, HOUR, holds_key=True)])
-                    await group.source._flush_requeued()
+                    await group.source.flush_requeued()
                 else:
                     assert await group.settle([delivery], Retry(HOUR)) == []
     sent = ["a2", "b2", "z1"]

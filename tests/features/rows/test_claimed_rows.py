@@ -212,7 +212,7 @@ async def test_each_pause_that_is_put_back_holds_its_key(rows):
         found = {one.body: one for one in await process.take(5)}
         for text, pause in ((b"a1", BRIEFLY), (b"a2", LONG), (b"b1", LONG)):
             process.source.requeue([Waiting(found[text], pause, holds_key=True)])
-            await process.source._flush_requeued()
+            await process.source.flush_requeued()
     async with rows.process(ordered_by="key") as successor:
         await successor.put("c1")
         assert set(bodies(await successor.until("c1"))) <= {b"a1", b"c1"}
@@ -274,7 +274,7 @@ async def test_a_former_owner_of_keys_commits_nothing_and_holds_no_key(rows):
     async with rows.process(ordered_by="key", transactional=True, workers=2) as process:
         await process.put("a1", "b1", "c1")
         plain, shared, waiting = await process.take(3)
-        await process.source._shards.close()
+        await process.source.reader._shards.close()
         await rows.db.sql("delete from streamfw.member")
         assert not await process.source._table.write(
             [update_for_outcome(waiting, RELEASE, has_dead_letters=True)._replace(delay=LONG)]

@@ -28,7 +28,7 @@ async def test_a_claim_without_an_answer_returns_its_attempt_before_the_lease_en
         rows = Rows(db, "own", "lease")
         await db.sql("alter table job alter leased_until type timestamptz(0)")
         async with rows.process({"lease": LEASE}) as process:
-            claims = process.source._claimer
+            claims = process.source.claims
             await process.put("a earlier", "b unseen", "c later")
             for key, offset in {"a": -2, "b": 0, "c": 2}.items():
                 stop_clocks(monkeypatch, fraction + offset)

@@ -156,7 +156,7 @@ async def test_only_the_rows_of_a_claim_without_an_answer_are_given_back(table):
     await source.fetch(1, 10**8)
     unseen = await fetch(source)
     source.in_flight.remove([row.id for row in unseen])
-    source._claimer.in_doubt.record(unseen[0].claim)
+    source.claims.in_doubt.record(unseen[0].claim)
     assert [(int(row.body), row.attempt) for row in await fetch(source)] == [(2, 1), (3, 1)]
 
 

@@ -78,7 +78,7 @@ class Queue:
             return
         await self.process.retry_in_place(delivery, 2)
         self.process.source.requeue([Waiting(delivery, outcome.after, True)])
-        await self.process.source._flush_requeued()  # otherwise the next claim would
+        await self.process.source.flush_requeued()  # otherwise the next claim would
 
     async def remove(self, **choice):
         """Return the removed states, and the number of rows that were left to a worker."""

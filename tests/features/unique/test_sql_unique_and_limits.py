@@ -154,7 +154,7 @@ async def test_a_late_success_leaves_a_row_that_was_requested_again(site, mode):
         source = await app.connection().open(Subscription("q", "g", source=Queue("q", form="rowlock")))
         await app.publish_unique("q", 1, "u")
         (delivery,) = await source.fetch(1, 1000)
-        lock = source.claim_of(delivery)
+        lock = source.reader.locks.claim_of(delivery)
         await lock.transaction.discard()  # as if its connection had been lost
         assert (await app.publish_unique("q", 2, "u", if_waiting=mode)).how != "new"
         await source.settle([Settlement(delivery, ACK)])

@@ -8,10 +8,10 @@ from unittest.mock import AsyncMock, Mock
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.election import Candidate
 from streamfw.contracts.supervisor import Supervisor
+from streamfw_postgres.consume.batching import Batchers
 from streamfw_postgres.consume.polling import STANDS_BY, Poller
+from streamfw_postgres.consume.reader import lease_source
 from streamfw_postgres.consume.statements import Statements
-from streamfw_postgres.lease.batching import Batchers
-from streamfw_postgres.lease.source import LeaseSource
 from streamfw_postgres.publish.notifications import WakeRegistry
 from streamfw_postgres.queue import OutboxQueue, Queue
 from tests.virtual_time import now
@@ -93,8 +93,8 @@ class Process:
         batchers.unordered.connection = self
         batchers.unordered.is_refused = not batches
         queue = OutboxQueue("q") if is_relay else Queue("q")
-        self.source = LeaseSource(host, Subscription("q", "g", source=queue), 1, 3600, batchers)
-        self.source._messages._connection = self
+        self.source = lease_source(host, Subscription("q", "g", source=queue), 1, 3600, batchers)
+        self.source.reader.messages._connection = self
         self.candidate = Candidate()
         self.candidate.add(self.source, "")
         self.wakes = WakeRegistry()

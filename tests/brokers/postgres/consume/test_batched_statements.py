@@ -10,14 +10,14 @@ import pytest
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerUnavailable
-from streamfw_postgres.consume.claim_requests import ClaimRequest
-from streamfw_postgres.lease.batching import (
+from streamfw_postgres.consume.batching import (
     LONG_SCAN_PAGES,
     MAX_ACK_DELAY,
     STUCK_SECONDS,
     BatchedQueue,
     StatementBatcher,
 )
+from streamfw_postgres.consume.claim_requests import ClaimRequest
 from streamfw_postgres.sessions.dedicated import Cut
 from tests.brokers.postgres.fakes import caused, locked
 from tests.virtual_time import about, in_virtual_time, moment, now, started

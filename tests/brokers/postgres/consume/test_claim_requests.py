@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import DEFAULT, AsyncMock, Mock, call
 
@@ -9,10 +10,10 @@ import pytest
 
 from streamfw.brokerkit.leases.rows import Claim, OpenRows
 from streamfw.contracts.supervisor import Supervisor
+from streamfw_postgres.consume.batching import MAX_ACK_DELAY, BatchedQueue, StatementBatcher
 from streamfw_postgres.consume.claim_requests import ClaimRequest
 from streamfw_postgres.consume.keyed_claims import COOL_KEY_ROWS, HOT_KEY_ROWS, KeyedClaims
 from streamfw_postgres.consume.keyed_starts import KeyedCursors
-from streamfw_postgres.lease.batching import MAX_ACK_DELAY, BatchedQueue, StatementBatcher
 from streamfw_postgres.schema.fair import FIRST_TURN
 from tests.brokers.postgres.fakes import session, values_of
 from tests.virtual_time import block, in_virtual_time, now, started
@@ -33,7 +34,7 @@ def source_on(role, batches=False):
 @in_virtual_time
 async def test_claims_start_behind_each_priority_and_look_for_late_commits_once_they_are_empty():
     role = session(fetch=[[record(9, 5), record(7), record(2, 5), record(4)], [], []])
-    claimer = source_on(role)._claimer
+    claimer = source_on(role).claims
     assert [row.id for row in (await claimer.claim(4, 10**8)).deliveries] == [4, 7, 2, 9]
     for _ in range(2):
         assert not (await claimer.claim(4, 10**8)).found_rows
@@ -44,10 +45,10 @@ async def test_claims_start_behind_each_priority_and_look_for_late_commits_once_
 @in_virtual_time
 async def test_a_tick_tells_the_turn_of_a_fair_queue_and_restarts_an_old_empty_one(turns, ready, restarts):
     role = session(fetch=[[record(1, FIRST_TURN + turns)], [], []])
-    claimer = source_on(role)._claimer
-    await claimer.claim(1, 10**8)
+    source = source_on(role)
+    await source.claims.claim(1, 10**8)
     for _ in range(2):
-        await claimer.apply_tick((ready, ready, 0, None, False, FIRST_TURN))
+        await source.reader.claimer.apply_tick((ready, ready, 0, None, False, FIRST_TURN))
     assert role.fetch.mock_calls[1:] == [
         call(SQL.move_turn, 1, FIRST_TURN + turns),
         *[call(SQL.restart_turns, 1)] * restarts,
@@ -74,11 +75,12 @@ async def test_a_source_without_a_backlog_claims_in_the_shared_statement(batches
 @in_virtual_time
 async def test_open_rows_are_lost_with_the_keys_but_not_with_the_permits(left, keyed, is_lost):
     source = source_on(session(fetch=[[record(1)]]))
-    (row,) = (await source._claimer.claim(1, 10**8)).deliveries
-    source._owns_keys = keyed
-    source._shards = Mock(valid_until=now() + left)
+    (row,) = (await source.claims.claim(1, 10**8)).deliveries
+    source.reader._owns_keys = keyed
+    source._traits = replace(source._traits, owns_keys=keyed)
+    source.reader._shards = Mock(valid_until=now() + left)
     source._check_leases()
-    assert (row.lost, source._shards.lose_all.called) == (is_lost, left < 0)
+    assert (row.lost, source.reader._shards.lose_all.called) == (is_lost, left < 0)
 
 
 class Keyed:
@@ -173,13 +175,13 @@ async def test_waiting_acknowledgements_are_sent_at_once_when_their_source_stops
 @in_virtual_time
 async def test_a_claim_that_the_batch_refuses_is_sent_alone_unless_it_is_late(part_of_lease, is_sent):
     connection = session(fetch=[[record(1)]])
-    claimer = source_on(connection)._claimer
+    source = source_on(connection)
 
     async def refuse(request):
         await asyncio.sleep(part_of_lease * request.lease)
 
-    claimer._batched = Mock(takes_claims=True, claim=refuse)
-    claimed = await claimer.claim(1, 10**8)
+    source.reader.claimer._batched = Mock(takes_claims=True, claim=refuse)
+    claimed = await source.claims.claim(1, 10**8)
     assert (connection.fetch.called, len(claimed.deliveries)) == (is_sent, int(is_sent))
 
 

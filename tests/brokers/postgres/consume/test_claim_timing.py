@@ -16,7 +16,7 @@ from tests.virtual_time import VirtualLoop, now
 
 from .simulation import ROUND_TRIP, Process, Row, Server
 
-SIMULATED = ("streamfw_postgres.consume", "streamfw_postgres.lease", "streamfw.brokerkit.leases")
+SIMULATED = ("streamfw_postgres.consume", "streamfw.brokerkit.leases")
 SEEDS = range(15 * int(os.environ.get("TEST_SEEDS", "1")))
 STATEMENTS = 0.02 + 25 * ROUND_TRIP  # the least gap between two ticks, and the claims of a backlog
 

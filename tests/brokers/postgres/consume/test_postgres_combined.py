@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from streamfw_postgres.consume import batching
 from streamfw_postgres.consume.claim_requests import ClaimRequest
-from streamfw_postgres.lease import batching
 from tests.brokers.postgres.postgres_kit import ack, bodies, fetch, kit
 from tests.helpers import eventually
 
@@ -62,7 +62,7 @@ async def arrive(on, sources, body, key="k"):
 
 async def acknowledging(on, sources, claimed):
     acks = asyncio.gather(*map(ack, sources, claimed, strict=False))
-    await eventually(lambda: len(sources[0]._batched.batcher._pending_acks) == len(sources))
+    await eventually(lambda: len(sources[0].reader._batched.batcher._pending_acks) == len(sources))
     return acks
 
 
@@ -140,13 +140,13 @@ async def test_a_stuck_statement_holds_up_no_other_queue(on, monkeypatch):
     await on.sql.execute(WAITING)
     await on.sql.execute(SILENT, b"1", "k")
     monkeypatch.setattr(batching, "STUCK_SECONDS", 0.05)
-    sources[0]._batched.batcher._check_for_stuck_statement()  # its timer may be set for the fixture's hour
+    sources[0].reader._batched.batcher._check_for_stuck_statement()  # its timer may be set for the fixture's hour
     sources[0].wake()
     await eventually(lambda: on.sql.fetchval(IS_SLEEPING))
-    before = sources[1]._batched.claim_count
+    before = sources[1].reader._batched.claim_count
     sources[1].wake()
     assert bodies(await other) == [b"1"]
-    assert (stuck.done(), sources[1]._batched.claim_count) == (False, before)
+    assert (stuck.done(), sources[1].reader._batched.claim_count) == (False, before)
     await on.sql.execute("insert into gate default values")
     assert bodies(await stuck) == [b"1"]
 
@@ -177,8 +177,8 @@ async def test_a_former_member_claims_and_acknowledges_nothing(on):
     (rows,) = await fetches
     await on.sql.execute("delete from streamfw.member")
     await on.sql.execute(SILENT, b"2", "k")
-    batcher, (consumer, member) = source._batched.batcher, source._shards.row.key
-    asked = ClaimRequest(consumer, 10, 1, 30, 100, (), source._shards.claimable, member)
+    batcher, (consumer, member) = source.reader._batched.batcher, source.reader._shards.row.key
+    asked = ClaimRequest(consumer, 10, 1, 30, 100, (), source.reader._shards.claimable, member)
     assert await asyncio.gather(batcher.acknowledge(rows, (consumer, member)), batcher.claim(asked)) == [0, None]
     assert [row[0] for row in await on.rows("attempt")] == [1, 0]
 
@@ -197,10 +197,10 @@ async def test_a_queue_with_many_dead_rows_claims_alone(on, database, monkeypatc
     await arrive(on, sources, b"1")
     await fetches
     await reader.close()
-    first, second = (source._batched.claim_count for source in sources)
+    first, second = (source.reader._batched.claim_count for source in sources)
     await arrive(on, sources, b"2")
     assert [bodies(await fetch(source)) for source in sources] == [[b"2"]] * 2
-    assert [source._batched.claim_count for source in sources] == [first, second + 1]
+    assert [source.reader._batched.claim_count for source in sources] == [first, second + 1]
 
 
 async def test_a_server_that_counts_no_pages_gets_claims_by_range_starts(database):
@@ -209,10 +209,10 @@ async def test_a_server_that_counts_no_pages_gets_claims_by_range_starts(databas
         sources, fetches = await waiting(on, 1, None)
         await arrive(on, sources, b"1")
         await fetches
-        before = sources[0]._batched.claim_count
+        before = sources[0].reader._batched.claim_count
         await arrive(on, sources, b"2")
         assert bodies(await fetch(sources[0])) == [b"2"]
-        assert sources[0]._batched.claim_count == before
+        assert sources[0].reader._batched.claim_count == before
 
 
 async def test_refused_counters_cause_one_warning(on, database, caplog):
@@ -221,6 +221,6 @@ async def test_refused_counters_cause_one_warning(on, database, caplog):
     await arrive(on, sources, b"1")
     assert [bodies(got) for got in await fetches] == [[b"1"]] * 2
     for source in sources:
-        source._batched._alone_until = 0.0
-    assert not any(source._batched.is_open for source in sources)
+        source.reader._batched._alone_until = 0.0
+    assert not any(source.reader._batched.is_open for source in sources)
     assert caplog.text.count("each queue claims by itself") == 1

@@ -81,17 +81,17 @@ async def test_a_pause_that_is_over_before_the_outcome_is_written(broker: Postgr
 async def test_a_tick_that_fails_is_still_due(database, monkeypatch):
     async with kit(database, poll=60) as on:
         source = await on.open("q")
-        monkeypatch.setattr(source._claimer, "scan", AsyncMock(side_effect=Unavailable("away")))
+        monkeypatch.setattr(source.reader.claimer, "scan", AsyncMock(side_effect=Unavailable("away")))
         for _ in range(2):
             with pytest.raises(Unavailable):
-                await source._scanner.tick_if_due()
+                await source.reader._scanner.tick_if_due()
 
 
 async def test_one_slow_tick_does_not_postpone_the_next_wake_up(database, monkeypatch):
     async with kit(database, poll=60) as on:
         source = await on.open("q")
         monkeypatch.setattr(Claimer, "last_duration", 3.0)
-        await source._scanner.tick_if_due()
+        await source.reader._scanner.tick_if_due()
         source.wake(1e-6)
         assert source._timing.tick_at < asyncio.get_running_loop().time() + 1
 
@@ -101,7 +101,7 @@ async def test_a_source_that_stops_resting_takes_over_the_poll_that_it_asked_for
         source = await on.open("q")
         await on.connection._wakeups.listener.listening.wait()
         poller, clock = on.connection.poller, asyncio.get_running_loop().time
-        await source._scanner.tick_if_due()
+        await source.reader._scanner.tick_if_due()
         await eventually(lambda: poller.next_at > clock() + 30 and not poller._wants_extra)
         source._timing.relies_on_poller, source._timing.tick_at = True, math.inf
         source.wake(rescan=True)  # a delayed message was published

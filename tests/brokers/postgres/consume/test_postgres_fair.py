@@ -12,7 +12,7 @@ import pytest
 from streamfw.administration import Administration
 from streamfw.outcome import DeadLetter, Retry
 from streamfw_postgres import Queue
-from streamfw_postgres.consume.queue_source import QueueSource
+from streamfw_postgres.consume.reader import QueueSource
 from streamfw_postgres.schema.fair import FIRST_TURN, LAST_TURN
 from tests.brokers.postgres.postgres_kit import Kit, ack, bodies, fetch, kit, outgoing, settle
 from tests.helpers import PATIENCE, eventually

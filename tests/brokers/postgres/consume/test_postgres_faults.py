@@ -53,11 +53,11 @@ async def test_each_connection_heals_after_it_was_ended(database: Postgres, role
         assert on.connection._wakeups.listener is not None
         await on.connection._wakeups.listener.listening.wait()
         await on.connection.upkeep.connection.fetch("select")
-        await source._group.settle_connection.fetch("select")
+        await source.reader.group.settle_connection.fetch("select")
         pid = {
             "renews": on.connection.upkeep.connection.pid,
-            "claims": source._group.claim_connection.pid,
-            "settles": source._group.settle_connection.pid,
+            "claims": source.reader.group.claim_connection.pid,
+            "settles": source.reader.group.settle_connection.pid,
             "publishes": on.connection.publishing.pid,
             "listener": on.connection._wakeups.listener._connection.pid,
         }.get(role)

@@ -135,7 +135,7 @@ async def test_a_tick_counts_the_delivery_of_a_crashed_claim_without_claiming_it
 
         async def attempts_after_a_tick():
             survivor._timing.tick_now()
-            await survivor._scanner.tick_if_due()
+            await survivor.reader._scanner.tick_if_due()
             return await on.sql.fetchval("select attempt from streamfw.message")
 
         assert await eventually(attempts_after_a_tick) == 1

@@ -60,7 +60,7 @@ async def test_a_member_that_closed_during_an_outage_leaves_after_it(on, monkeyp
         patch.setattr(on.connection.upkeep, "remove_member", away)
         await first.close()
         second = await _limited(on)
-        await eventually(lambda: second._shards.row.token)
+        await eventually(lambda: second.reader._shards.row.token)
     await eventually(lambda: second.health().state != "standby")
 
 

@@ -58,7 +58,7 @@ async def test_a_late_commit_is_not_overtaken(database, late, fair):
 async def test_a_claim_finds_a_late_commit_without_a_tick(database, late, fair):
     async with kit(database, poll=60) as on:
         source = await on.open("q", source=Queue("q", fair=fair), ordered_by="key")
-        source._batched.suspend_batching(3600)  # a combined claim reads the queue from its beginning
+        source.reader._batched.suspend_batching(3600)  # a combined claim reads the queue from its beginning
         async with late.transaction():
             await send(late, "a", 1)
             await send(on.sql, "b", *range(10))
@@ -89,7 +89,7 @@ async def test_order_while_keys_become_hot_and_commits_are_late(database, late, 
     sent, found, out, slow = dict.fromkeys("abcdef", 0), [], [], None
     async with kit(database, poll=0.05) as on:
         source = await on.open("q", source=Queue("q", fair=fair), ordered_by="key")
-        await eventually(lambda: source._shards.may_claim)
+        await eventually(lambda: source.reader._shards.may_claim)
         for _ in range(120):
             key, count = chance.choice("abcdef"), chance.choice((1, 2, 70))
             if key == slow:
@@ -100,7 +100,7 @@ async def test_order_while_keys_become_hot_and_commits_are_late(database, late, 
                 slow = key
             await send(late if key == slow else on.sql, key, *range(sent[key], sent[key] + count))
             sent[key] += count
-            await source._scanner.tick_if_due()
+            await source.reader._scanner.tick_if_due()
             some = (await source._claim(chance.choice((1, 30, 90)), 10**8)).deliveries
             found += bodies(some)
             done = chance.choice("abcdefgh")
@@ -115,7 +115,7 @@ async def test_order_while_keys_become_hot_and_commits_are_late(database, late, 
 async def test_ordered_claims_read_each_row_once_beside_an_open_transaction(database, late):
     async with kit(database, poll=60) as on, late.transaction(isolation="repeatable_read"):
         source = await on.open("q", ordered_by="key")
-        on.connection.poller.discard(source)  # polls and ticks read from the beginning, and come by the clock
+        on.connection.poller.discard(source.reader)  # polls and ticks read from the beginning, and come by the clock
         await send(late, "open", 1)
         for _ in range(40):
             await send(on.sql, "a", *range(50))

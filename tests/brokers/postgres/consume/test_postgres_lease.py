@@ -161,10 +161,10 @@ async def test_every_outcome_in_one_settle(on: Kit) -> None:
     got = await fetch(source)
     why = DeadLetter("ValueError: no\udc80")
     why.error_type = "ValueError"
-    before = source._group.settle_connection.statements
+    before = source.reader.group.settle_connection.statements
     outcomes = [ACK, Retry(0), Retry(50), RELEASE, Drop(), why]
     assert await settle(source, *zip(got, outcomes, strict=True)) == []
-    assert source._group.settle_connection.statements - before == 2
+    assert source.reader.group.settle_connection.statements - before == 2
     assert not source.in_flight.rows
     rows = {bytes(r["body"]): r for r in await on.rows("*, run_at > now() + interval '45 s' as later")}
     assert set(rows) == {b"1", b"2", b"3", b"5"}
@@ -259,7 +259,7 @@ async def test_the_process_that_lost_a_row_and_has_it_again_keeps_it_in_its_book
     await on.publish("q", b"1")
     (old,) = await fetch(source)
     await on.expire()
-    source._batched.suspend_batching(3600)  # a combined claim leaves open rows alone
+    source.reader._batched.suspend_batching(3600)  # a combined claim leaves open rows alone
     source.wake(rescan=True)
     (new,) = await fetch(source)
     assert (new.id, new.attempt) == (old.id, 2)
@@ -275,9 +275,9 @@ async def test_a_settle_that_was_cut_is_repeated_without_false_alarm(on: Kit) ->
     got = await fetch(source)
     group = [Settlement(got[0], ACK), Settlement(got[1], Retry(60)), Settlement(got[2], DeadLetter("x"))]
     assert await source.settle(group) == []
-    source._outcomes._in_doubt.update(d.id for d in got)  # as when the answer did not arrive
+    source.outcomes._in_doubt.update(d.id for d in got)  # as when the answer did not arrive
     assert await source.settle(group) == []
-    assert not source._outcomes._in_doubt
+    assert not source.outcomes._in_doubt
     assert sorted(bytes(r["body"]) for r in await on.rows("body")) == [b"2", b"3"]
 
 
@@ -289,7 +289,7 @@ async def test_rows_of_a_claim_that_ends_after_stop_are_given_back(on: Kit) -> N
     await on.publish("q", b"1", b"2")
     await on.sql.execute("begin; lock table streamfw.message in share mode")
     pending = asyncio.create_task(fetch(source))
-    await eventually(lambda: source._group.claim_connection.statements > 3)  # it is repeated behind the lock
+    await eventually(lambda: source.reader.group.claim_connection.statements > 3)  # it is repeated behind the lock
     await source.stop()
     await on.sql.execute("rollback")
     assert await pending == []
@@ -317,9 +317,12 @@ async def test_leases_are_renewed_in_one_statement_and_a_locked_row_is_not_lost(
         delivery.claim.until -= 200  # half of the lease is over
     async with on.sql.transaction():
         await on.sql.fetch("select from streamfw.message where id = $1 for update", got[0].id)
-        before = source._group.settle_connection.statements + on.connection._access.renewal_pool.statements
+        before = source.reader.group.settle_connection.statements + on.connection._access.renewal_pool.statements
         assert await source._renewer.renew() is False  # one was locked: try again soon
-        assert source._group.settle_connection.statements + on.connection._access.renewal_pool.statements - before == 2
+        assert (
+            source.reader.group.settle_connection.statements + on.connection._access.renewal_pool.statements - before
+            == 2
+        )
         left = "select count(*) from streamfw.message where lease_until > now() + interval '300 s'"
         assert await on.sql.fetchval(left) >= 999
     assert not any(d.lost for d in got)
@@ -416,7 +419,7 @@ async def test_a_claim_that_fails_half_way_leaves_nothing_in_the_book(on: Kit) -
     async def cut(*_: object) -> None:
         raise BrokerUnavailable("cut between two statements")
 
-    source._claimer._read_large_bodies = cut  # type: ignore[assignment, method-assign]
+    source.claims._read_large_bodies = cut  # type: ignore[assignment, method-assign]
     with pytest.raises(BrokerUnavailable):
         await source.fetch(10, 1000)
     assert not source.in_flight.rows

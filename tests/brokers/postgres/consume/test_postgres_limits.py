@@ -13,7 +13,7 @@ from streamfw import App, Limit, subscriber
 from streamfw.broker import Subscription
 from streamfw.engine.limits.limiter import Limiter
 from streamfw_postgres import PostgresBroker, Queue
-from streamfw_postgres.consume.queue_source import QueueSource
+from streamfw_postgres.consume.reader import QueueSource
 from streamfw_postgres.queue import Form
 from tests.brokers.postgres.postgres_kit import Handing, Kit, abandon, bodies, fetch, kit
 from tests.helpers import BEFORE_TIMERS, eventually
@@ -65,11 +65,13 @@ async def test_those_without_a_permit_stand_by(on: Kit) -> None:
     rest = two if other is one else one
     busy = second if idle is first else first
     await abandon(busy)
-    await busy._shards.close()  # type: ignore[union-attr]
+    await busy.reader._shards.close()  # type: ignore[union-attr]
 
     async def taken_over() -> bool:
         # Repeated, because the server may still finish a renewal that the dead member had sent.
-        await on.sql.execute("update streamfw.member set until = '-infinity' where token = $1", busy._shards.row.token)
+        await on.sql.execute(
+            "update streamfw.member set until = '-infinity' where token = $1", busy.reader._shards.row.token
+        )
         idle.wake(rescan=True)
         return _counts(rest) == [1]
 

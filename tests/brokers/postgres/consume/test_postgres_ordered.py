@@ -14,7 +14,7 @@ from streamfw.broker import Delivery
 from streamfw.errors import LeaseLost
 from streamfw.outcome import ACK, RELEASE, Retry
 from streamfw_postgres import PostgresBroker, Queue
-from streamfw_postgres.consume.queue_source import QueueSource
+from streamfw_postgres.consume.reader import QueueSource
 from streamfw_postgres.consume.shards import ShardMembership
 from streamfw_postgres.schema.shards import ALL_SHARDS
 from tests.brokers.postgres.postgres_kit import (
@@ -50,7 +50,7 @@ async def _ordered(on: Kit, **options: Any) -> QueueSource:
 
 
 def _shards(source: QueueSource) -> ShardMembership:
-    return cast(ShardMembership, source._shards)
+    return cast(ShardMembership, source.reader._shards)
 
 
 async def _publish(on: Kit, *bodies: bytes) -> None:
@@ -210,7 +210,7 @@ async def test_a_member_renews_its_share_while_a_handover_gets_no_answer(on: Kit
     await _send_all(on, 1)
     running = await fetch(first)
     asked, answered = asyncio.Event(), asyncio.Event()
-    owner = first if step == "release_unstarted" else shards
+    owner = first.reader if step == "release_unstarted" else shards
     original = getattr(owner, step)
 
     async def late(*arguments):
@@ -242,9 +242,9 @@ async def test_a_member_does_not_walk_over_the_messages_of_others(on: Kit) -> No
     )
     newest = await on.sql.fetchval("select max(id) from streamfw.message")
     second.wake(1e-6)  # a tick, as after a slow poll
-    await eventually(lambda: second._cursors._current.get(0, 0) >= newest)
+    await eventually(lambda: second.reader.cursors._current.get(0, 0) >= newest)
     assert not waiting.done()
-    await first._shards.close()  # type: ignore[union-attr]
+    await first.reader._shards.close()  # type: ignore[union-attr]
     await ack(first, [running])
     waiting.cancel()
 
@@ -316,7 +316,7 @@ async def test_what_comes_back_behind_a_hot_key_is_found(on: Kit) -> None:
     )
     assert bodies(await asyncio.wait_for(fetch(source), BEFORE_TIMERS)) == [b"late"]
     await _publish(on, b"e1")
-    source._cursors.clear()  # as when the source gets more shards
+    source.reader.cursors.clear()  # as when the source gets more shards
     assert bodies(await asyncio.wait_for(fetch(source), BEFORE_TIMERS)) == [b"e1"]
     assert await ack(source, hot) == ()
 
@@ -416,8 +416,8 @@ async def test_a_locked_row_is_waited_for_and_not_overtaken(on: Kit) -> None:
         await _publish(on, b"b1")
         assert bodies(await fetch(successor, 1)) == [b"b1"]
         waiting = asyncio.create_task(fetch(successor))
-        sent = successor._group.claim_connection.statements
-        await eventually(lambda: successor._group.claim_connection.statements > sent + 4)
+        sent = successor.reader.group.claim_connection.statements
+        await eventually(lambda: successor.reader.group.claim_connection.statements > sent + 4)
         assert not waiting.done()
     assert bodies(await asyncio.wait_for(waiting, PATIENCE)) == [b"a1", b"a2"]
 
@@ -441,7 +441,7 @@ async def test_rows_of_a_claim_whose_answer_was_lost_come_next(on: Kit) -> None:
     got = await fetch(first, 1)
     lost = await fetch(first, 1)
     first.in_flight.remove([d.id for d in lost])  # the answer never came: nobody here knows of it
-    first._cursors.clear()
+    first.reader.cursors.clear()
     assert bodies(await fetch(first, 1)) == [b"a2"]
     assert await ack(first, got) == ()
 
@@ -451,28 +451,28 @@ async def test_a_claim_of_one_who_is_no_member_takes_nothing(on: Kit) -> None:
     await _publish(on, b"a1", b"a2")
     assert len(await fetch(first, 1)) == 1
     await on.sql.execute("delete from streamfw.member")
-    assert (await first._claimer.claim(10, 1000)).deliveries == []
+    assert (await first.claims.claim(10, 1000)).deliveries == []
 
 
 async def test_a_member_does_not_end_during_a_claim(on: Kit) -> None:
     """A claim holds its member's row until it commits. Others skip it, and wait for nothing."""
     first, second = await _ordered(on), await _ordered(on)
-    await first._shards.close()  # type: ignore[union-attr]
-    await second._shards.close()  # type: ignore[union-attr]
+    await first.reader._shards.close()  # type: ignore[union-attr]
+    await second.reader._shards.close()  # type: ignore[union-attr]
     await _renewals_end(on)
     await on.sql.execute("delete from streamfw.member where token <> $1", _shards(first).row.token)
     await on.sql.execute("update streamfw.member set shards = $1", ALL_SHARDS)
     _shards(first)._shards.mask = ALL_SHARDS
     _shards(first)._shards.leaving.clear()
     await _publish(on, b"a1")
-    claims = first._claimer.keyed_claims._connection = on.connection.dedicated("one claim")
+    claims = first.reader.claimer.keyed_claims._connection = on.connection.dedicated("one claim")
     await claims.fetch("begin")  # delays the commit of the claim
-    assert bodies((await first._claimer.claim(10, 1000)).deliveries) == [b"a1"]
-    await second._group.claim_connection.count("update streamfw.member set until = '-infinity'")
+    assert bodies((await first.claims.claim(10, 1000)).deliveries) == [b"a1"]
+    await second.reader.group.claim_connection.count("update streamfw.member set until = '-infinity'")
     share = "select mine from streamfw.share_keys(1, 77, 30, 0, null, 0)"
-    assert await asyncio.wait_for(second._group.claim_connection.value(share), BEFORE_TIMERS) == 0
+    assert await asyncio.wait_for(second.reader.group.claim_connection.value(share), BEFORE_TIMERS) == 0
     await claims.fetch("commit")
-    assert await second._group.claim_connection.value(share) == ALL_SHARDS
+    assert await second.reader.group.claim_connection.value(share) == ALL_SHARDS
 
 
 @pytest.mark.parametrize("ends_at_once", [False, True])

@@ -12,12 +12,12 @@ import pytest
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.admin.dead_letters import statements as dead_letter_statements
 from streamfw_postgres.broadcasts import _REMOVE_GROUPS_SQL
+from streamfw_postgres.consume import batch_statements as batched
 from streamfw_postgres.consume.claim_cursors import ClaimCursors
 from streamfw_postgres.consume.polling import _POLL_SQL
 from streamfw_postgres.consume.statements import ABOVE_ALL_PRIORITIES, Statements
 from streamfw_postgres.consume.transaction import handler_ack_sql
 from streamfw_postgres.inbox.tables import InboxStatements
-from streamfw_postgres.lease import statements as batched
 from streamfw_postgres.publish.statements import PublishStatements
 from streamfw_postgres.publish.waiting_messages import CANCEL_SQL, RESCHEDULE_SQL
 from streamfw_postgres.rowlock.statements import LockStatements
@@ -356,7 +356,7 @@ async def test_a_long_foreign_transaction_does_not_make_claims_walk_over_the_dea
                 read = await on.sql.fetchval(reads)
         finally:
             await other.close()
-    ticks = source._group.claim_connection.statements - total // size
+    ticks = source.reader.group.claim_connection.statements - total // size
     # Each claim reads what it takes; each tick may walk over all of it. From the bottom it would be total / 2 a claim.
     assert read <= 2 * total + total * (ticks + 1)
     assert read < total * (total / size) / 4

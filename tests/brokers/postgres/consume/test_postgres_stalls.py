@@ -128,7 +128,7 @@ async def test_polling_continues_after_a_slow_tick(database):
     async with kit(database, poll=0.05) as on:
         source = await on.open("q")
         asyncio.get_running_loop().call_soon(time.sleep, 0.3)
-        await source._scanner.tick_if_due()
+        await source.reader._scanner.tick_if_due()
         source._timing.resume_ticks()
         assert source._timing.tick_at <= asyncio.get_running_loop().time() + 0.07
         await on.sql.execute("select streamfw.publish('q', 'x')")

@@ -11,7 +11,7 @@ from streamfw.administration import Administration
 from streamfw.brokerkit import suspects
 from streamfw.message import ERROR_TYPE
 from streamfw.outcome import ACK, RELEASE, Retry
-from streamfw_postgres.consume.queue_source import QueueSource
+from streamfw_postgres.consume.reader import QueueSource
 from tests.brokers.postgres.postgres_kit import Kit, RecordingPump, abandon, ack, bodies, fetch, kit, outgoing, settle
 from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
 from tests.services.postgres import Postgres
@@ -30,7 +30,7 @@ async def _drain(on: Kit, source: QueueSource, poison: bytes) -> int:
     handled = 0
     while True:
         await _nothing_left(on, source)
-        if source._stopped and not source.in_flight.rows:
+        if source.is_stopped and not source.in_flight.rows:
             return handled
         batch = await fetch(source, 200)
         if not batch:
@@ -60,7 +60,7 @@ async def test_one_crashing_row_among_a_thousand_makes_one_dead_letter(on: Kit) 
         lives += 1
         source = await on.open("q", "g", attempts=3, dead_letter="q.dead")
         handled += await _drain(on, source, b"437")
-        if source._stopped and not source._closed:
+        if source.is_stopped and not source.is_closed:
             break
         assert lives < 10
     assert handled == 999

@@ -176,7 +176,7 @@ async def test_a_retry_that_is_stored_during_a_drain_wakes_another_replica(servi
     first.fails = True
 
     async def fail_after_the_takeover():
-        poller = second.sources[0]._host.poller
+        poller = second.sources[0].owner.poller
         await eventually(lambda: second.place == "leader" and not poller._wants_extra)
         await poller._connection.fetch("select")  # waits for the poll of the takeover, which could find the retry too
         await eventually(lambda: second.rests)
@@ -225,7 +225,7 @@ async def test_handlers_that_compute_leave_no_leader(service, patient, monkeypat
 
 
 async def test_a_message_costs_a_claim_and_a_settlement_whatever_else_is_subscribed(service, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.lease.batching.DENSE_CLAIM_INTERVAL", 0)
+    monkeypatch.setattr("streamfw_postgres.consume.batching.DENSE_CLAIM_INTERVAL", 0)
     (only,) = await service.start(1, "q", "r", "s")
     before = only.connection.sessions.statements
     for number in range(5):
@@ -292,7 +292,10 @@ async def test_the_next_takes_over_from_a_lost_session(service, patient):
 
 async def test_the_poll_takes_over_from_a_first_that_does_nothing(service, patient):
     first, second = await service.start(2, "q", poll=0.2)
-    for role in (first.sources[0]._group.claim_connection, first.connection._sources.batchers.unordered.connection):
+    for role in (
+        first.sources[0].reader.group.claim_connection,
+        first.connection._sources.batchers.unordered.connection,
+    ):
         await role._lock.acquire()
         service.stack.callback(role._lock.release)
     await service.send(1)
@@ -301,7 +304,7 @@ async def test_the_poll_takes_over_from_a_first_that_does_nothing(service, patie
 
 async def test_a_new_urgent_message_hides_no_old_one_from_a_process_that_stands_by(service):
     (one,) = await service.start(1, "q")
-    poll = one.connection.poller._sql, [one.sources[0]._group.consumer], [STANDS_BY], [False], 3600, []
+    poll = one.connection.poller._sql, [one.sources[0].reader.group.consumer], [STANDS_BY], [False], 3600, []
     async with service.sql.transaction():  # so the replica cannot claim them
         await service.sql.execute("select streamfw.publish('q', '1'), streamfw.publish('q', '2', priority => -1)")
         assert not any(row["ready"] for row in await service.sql.fetch(*poll))
@@ -311,7 +314,9 @@ async def test_a_new_urgent_message_hides_no_old_one_from_a_process_that_stands_
 
 async def test_an_ordered_message_wakes_the_owner_of_its_key_and_several_wake_all(service):
     replicas = await service.start(2, "q", q={"ordered_by": "key"})
-    await eventually(lambda: all(one.rests and one.sources[0]._shards.claimable.bit_count() == 30 for one in replicas))
+    await eventually(
+        lambda: all(one.rests and one.sources[0].reader._shards.claimable.bit_count() == 30 for one in replicas)
+    )
     everybody = []
     await service.sql.add_listener(channel_of("streamfw"), lambda *told: everybody.append(told[3]))
     async with App(broker=service.url).running() as web:
@@ -327,7 +332,9 @@ async def test_an_ordered_message_wakes_the_owner_of_its_key_and_several_wake_al
 
 async def test_processes_that_divide_the_keys_divide_the_polls_after_silent_commits(service):
     replicas = await service.start(3, "q", q={"ordered_by": "key"})
-    await eventually(lambda: all(one.rests and one.sources[0]._shards.claimable.bit_count() == 20 for one in replicas))
+    await eventually(
+        lambda: all(one.rests and one.sources[0].reader._shards.claimable.bit_count() == 20 for one in replicas)
+    )
     await service.sql.execute("select pg_notify($1, 'p=')", channel_of("streamfw"))
     await eventually(lambda: [one.connection.poller.members for one in replicas] == [3, 3, 3])
 
@@ -417,7 +424,10 @@ async def test_a_killed_owner_of_keys_gets_no_wake_ups_after_its_lease(service):
 async def test_the_first_waits_longer_for_the_server_than_for_a_worker(service, patient, monkeypatch):
     first, _ = await service.start(2, "q")
     (source,) = first.sources
-    async with source._group.claim_connection._lock, first.connection._sources.batchers.unordered.connection._lock:
+    async with (
+        source.reader.group.claim_connection._lock,
+        first.connection._sources.batchers.unordered.connection._lock,
+    ):
         claims = first.claims
         source.wake()
         await eventually(lambda: first.claims > claims)

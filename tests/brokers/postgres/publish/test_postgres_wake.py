@@ -10,9 +10,9 @@ import pytest
 
 from streamfw.broker import Delivery, Settlement
 from streamfw.outcome import ACK, RELEASE, Retry
-from streamfw_postgres.consume.queue_source import QueueSource
+from streamfw_postgres.consume.reader import QueueSource
 from streamfw_postgres.publish.notifications import WakeRegistry, channel_of
-from tests.brokers.postgres.postgres_kit import BIG, Kit, ack, bodies, fetch, kit, outgoing, settle
+from tests.brokers.postgres.postgres_kit import BIG, Kit, ack, bodies, fetch, kit, outgoing, sent_by, settle
 from tests.helpers import BEFORE_TIMERS, eventually
 from tests.services.postgres import Postgres
 
@@ -165,12 +165,12 @@ async def test_a_full_subscriber_sends_at_most_2_2_statements_per_100_messages(o
     source = await on.open("q")
     for _ in range(4):
         await on.connection.publish([outgoing("q") for _ in range(1000)])
-    before, got = source.sent, 0
+    before, got = sent_by(source), 0
     while got < 4000:
         batch = await source.fetch(100, BIG)
         got += len(batch)
         await source.settle([Settlement(d, ACK) for d in batch])
-    assert source.sent - before <= 4000 / 100 * 2.2
+    assert sent_by(source) - before <= 4000 / 100 * 2.2
 
 
 async def test_a_listener_that_went_deaf_is_replaced_and_wakes_everybody(

@@ -12,7 +12,7 @@ from streamfw_postgres.consume.statements import Statements
 from streamfw_postgres.queue import MAX_ROWLOCK_CLAIM_SECONDS
 from streamfw_postgres.rowlock.attempt_journal import AttemptJournal
 from streamfw_postgres.rowlock.locked_claims import OwnClaimConnection, write_nothing
-from streamfw_postgres.rowlock.source import MessageTransaction, RowLockSource
+from streamfw_postgres.rowlock.source import MessageTransaction, row_lock_source
 from streamfw_postgres.rowlock.statements import LockStatements
 from streamfw_postgres.sessions.dedicated import Cut
 from tests.brokers.postgres.fakes import session, values_of
@@ -42,13 +42,13 @@ class Process:
         self.host.settings = Mock(schema="streamfw", poll=1, max_body=1000, pool_size=2)
         self.host.pool.isolation = isolation
         self.host.poller.next_at = 0
-        self.source = RowLockSource(self.host, Subscription("q", attempts=3, **options), 1, LEASE, 1)
-        self.journal = self.source.open_claims.journal
-        self.source._group.settle_connection = self.beside
-        self.source._messages._connection = self.journal._connection = self.beside
+        self.source = row_lock_source(self.host, Subscription("q", attempts=3, **options), 1, LEASE, 1)
+        self.journal = self.source.reader.locks.open_claims.journal
+        self.source.reader.group.settle_connection = self.beside
+        self.source.reader.messages._connection = self.journal._connection = self.beside
         self.connection = session(execute=None, fetch=None, fetchval=lambda _, ids, *__: ids, _get_statement=None)
         self.role = borrowed(self.connection)
-        for holder in self.source.open_claims.connections.all:
+        for holder in self.source.reader.locks.open_claims.connections.all:
             holder.borrowed = self.role
 
     async def claim(self, *records):
@@ -64,7 +64,7 @@ class Process:
 )
 @in_virtual_time
 async def test_batches_and_serializable_handlers_do_not_run_in_the_transaction_of_their_claim(options, expected):
-    assert Process(transactional=True, **options).source.locker.is_for_handlers is expected
+    assert Process(transactional=True, **options).source.reader.locks.locker.is_for_handlers is expected
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ async def test_only_the_successes_of_a_lost_claim_count(fault, caplog):
     done, retried, succeeding, failing, unbegun = await process.claim(*map(record, range(1, 6)))
     source.pump.release = lambda drop: [unbegun]
     source._timing.start_tick()
-    source._cursors.claimed(0, 5, full=True)
+    source.reader.cursors.claimed(0, 5, full=True)
     await source.settle([Settlement(done, ACK), Settlement(retried, Retry(after=1))])
     if fault == "cut":
         process.cut()
@@ -102,9 +102,9 @@ async def test_only_the_successes_of_a_lost_claim_count(fault, caplog):
     assert [row.lost for row in (succeeding, failing, unbegun)] == [True] * 3
     assert (process.journal.cut_tokens, process.journal.unstarted_ids) == ({done.claim.journal_token}, {5})
     assert process.role.terminate.called is (fault != "cut")
-    assert bool(source._claimer.in_doubt.search_at) is (fault == "cut commit")
+    assert bool(source.claims.in_doubt.search_at) is (fault == "cut commit")
     assert source._timing.start_tick() is not None
-    assert source._cursors.ranges(now())[1] == [0], "the next claim must find the freed rows"
+    assert source.reader.cursors.ranges(now())[1] == [0], "the next claim must find the freed rows"
     assert "dead letters of 1 messages were lost" in caplog.text
     late = [Settlement(succeeding, ACK), Settlement(failing, Drop())]
     if fault == "refused commit":
@@ -193,13 +193,13 @@ async def test_a_broken_transaction_of_a_handler_frees_its_row(answers, error, h
     run_script = AsyncMock(side_effect=answers)
     for module in ("store.unit", "rowlock.transaction"):
         monkeypatch.setattr(f"streamfw_postgres.{module}.run_script", run_script)
-    source = Mock(transaction_publisher=AsyncMock, leases_before_handling=False)
+    locks = Mock(leases_before_handling=False)
     holder = MagicMock(drop=AsyncMock(), connection=Mock(_con=None, is_closed=lambda: False))
     claim = Mock(lost=False)
     with pytest.raises(error):
-        async with MessageTransaction(source, Mock(), claim, holder) as unit:
+        async with MessageTransaction(locks, AsyncMock(), Mock(), claim, holder) as unit:
             await unit.finish(ACK)
-    source.open_claims.lose.assert_called_once_with(claim)
+    locks.open_claims.lose.assert_called_once_with(claim)
     holder.drop.assert_awaited_once()
-    assert source.open_claims.mark_void.called is not has_begun
+    assert locks.open_claims.mark_void.called is not has_begun
     assert holder.connection.terminate.called is has_begun

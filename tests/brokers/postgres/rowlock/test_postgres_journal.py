@@ -12,7 +12,8 @@ from streamfw.administration import Administration
 from streamfw.brokerkit import suspects
 from streamfw.message import ERROR_TYPE
 from streamfw.outcome import ACK, Retry
-from streamfw_postgres.rowlock.source import RowLockSource
+from streamfw_postgres.consume.reader import QueueSource
+from streamfw_postgres.rowlock.source import QueueRowLocks
 from streamfw_postgres.rowlock.statements import LockStatements
 from tests.brokers.postgres.postgres_kit import Kit, RecordingPump, abandon, ack, bodies, fetch, kit, outgoing, settle
 from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
@@ -27,9 +28,9 @@ async def on(database: Postgres) -> AsyncIterator[Kit]:
         yield made
 
 
-async def opened(on: Kit, name: str = "q", **options: Any) -> RowLockSource:
+async def opened(on: Kit, name: str = "q", **options: Any) -> QueueSource:
     source = await on.open(name, **{"attempts": 3, "dead_letter": "q.dead", **options})
-    assert isinstance(source, RowLockSource)
+    assert isinstance(source.reader.locks, QueueRowLocks)
     return source
 
 
@@ -38,7 +39,7 @@ async def journals(on: Kit) -> int:
     return count
 
 
-async def abandoned(on: Kit, source: RowLockSource, limit: int = 100) -> list[bytes]:
+async def abandoned(on: Kit, source: QueueSource, limit: int = 100) -> list[bytes]:
     """What a source held when its process died."""
     held = bodies(await fetch(source, limit))
     before = await on.locked()
@@ -81,7 +82,7 @@ async def test_it_ends_with_the_lease_that_counts_instead(on: Kit) -> None:
     await on.publish("q", b"1", b"2")
     got = await fetch(source)
     await ack(source, got[:1])
-    await source.open_claims.convert_to_leases(got)
+    await source.reader.locks.open_claims.convert_to_leases(got)
     assert await journals(on) == 0
     assert [tuple(r) for r in await on.rows("attempt, recovered")] == [(1, 0)]
     await abandon(source)
@@ -120,7 +121,7 @@ async def test_a_crash_counts_after_claims_with_higher_ids(on: Kit, lost: int, w
     await abandon(source)
     await eventually(lambda: _let_go(on, 0))
     other._timing.tick_at = float("inf")
-    other._cursors.clear()
+    other.reader.cursors.clear()
     other.wake()
     first, *_ = await asyncio.wait_for(fetch(other, wanted), BEFORE_TIMERS)
     assert (first.id, first.attempt) == (first_id, 2)
@@ -132,7 +133,8 @@ async def test_claims_pass_no_dead_entries(on: Kit, size: int, is_backwards: boo
     """Backwards: priorities and fair queues take rows out of the order of their ids."""
     claims = 200
     source = await opened(on)
-    source._claimer.fold_journal = None  # a tick passes all of them, and the number of ticks depends on the machine
+    # A tick passes all of them, and the number of ticks depends on the machine.
+    source.reader.claimer.fold_journal = None
     priorities = [number * is_backwards for number in range(claims * size)]
     await on.connection.publish([outgoing("q", priority=priority) for priority in priorities])
     async with on.sql.transaction(isolation="repeatable_read"):
@@ -176,8 +178,8 @@ async def test_claims_of_the_living_are_left_alone(on: Kit) -> None:
     source, other = await opened(on), await opened(on)
     await on.publish("q", b"1", b"2")
     one = await fetch(source, 1)
-    assert other.open_claims.journal is not None
-    await other.open_claims.journal.fold()
+    assert other.reader.locks.open_claims.journal is not None
+    await other.reader.locks.open_claims.journal.fold()
     assert await journals(on) == 1
     two = await fetch(other, 1)
     await ack(source, one)
@@ -189,13 +191,13 @@ async def test_a_row_that_somebody_holds_is_counted_later(on: Kit) -> None:
     source, other = await opened(on), await opened(on)
     await on.publish("q", b"1", b"2")
     await abandoned(on, source)
-    assert other.open_claims.journal is not None
+    assert other.reader.locks.open_claims.journal is not None
     async with on.sql.transaction():
         await on.sql.fetch("select from streamfw.message where body = '1' for update")
-        await other.open_claims.journal.fold()
+        await other.reader.locks.open_claims.journal.fold()
         assert await journals(on) == 1
     assert [tuple(r) for r in await on.rows("body, attempt, recovered")] == [(b"1", 0, 0), (b"2", 1, 1)]
-    await other.open_claims.journal.fold()
+    await other.reader.locks.open_claims.journal.fold()
     assert [tuple(r) for r in await on.rows("attempt, recovered")] == [(1, 1), (1, 1)]
     assert await journals(on) == 0
 
@@ -211,8 +213,8 @@ async def test_who_hangs_in_the_fold_does_not_stop_the_others(on: Kit, monkeypat
         assert delivery.attempt == 1
     await ack(other, [delivery])
     await other.flush(asyncio.get_running_loop().time() + PATIENCE)
-    assert other.open_claims.journal is not None
-    await other.open_claims.journal.fold()
+    assert other.reader.locks.open_claims.journal is not None
+    await other.reader.locks.open_claims.journal.fold()
     assert await _empty(on)
 
 
@@ -220,16 +222,16 @@ async def test_a_claim_that_nobody_saw_counts_nothing(on: Kit) -> None:
     """Its journal was written, and the answer did not arrive."""
     source = await opened(on)
     await on.publish("q", b"1")
-    assert source.open_claims.journal is not None
-    note = source.open_claims.journal._sql.write_entry
-    source.open_claims.journal._sql.write_entry = f"with n as ({note}) select 1 / 0 from n"
+    assert source.reader.locks.open_claims.journal is not None
+    note = source.reader.locks.open_claims.journal._sql.write_entry
+    source.reader.locks.open_claims.journal._sql.write_entry = f"with n as ({note}) select 1 / 0 from n"
 
     from streamfw.errors import BrokerError
 
     with pytest.raises(BrokerError):
         await fetch(source)
-    source.open_claims.journal._sql.write_entry = note
-    (token,) = source.open_claims.journal.void_tokens
+    source.reader.locks.open_claims.journal._sql.write_entry = note
+    (token,) = source.reader.locks.open_claims.journal.void_tokens
     await on.sql.execute(
         "insert into streamfw.claim_journal select consumer, $1, pg_current_xact_id(), array[id] from streamfw.message",
         token,
@@ -237,7 +239,7 @@ async def test_a_claim_that_nobody_saw_counts_nothing(on: Kit) -> None:
     await source.reopen()
     (delivery,) = await asyncio.wait_for(fetch(source), BEFORE_TIMERS)
     assert delivery.attempt == 1
-    assert not source.open_claims.journal.void_tokens
+    assert not source.reader.locks.open_claims.journal.void_tokens
     await ack(source, [delivery])
     await eventually(lambda: _empty(on))
 
@@ -265,7 +267,7 @@ async def test_claims_of_many_notice_the_dead_whoever_comes_first(on: Kit) -> No
     await abandon(source)
     seen: dict[int, int] = {}
 
-    async def drain(other: RowLockSource) -> None:
+    async def drain(other: QueueSource) -> None:
         while batch := await fetch(other, 20):
             for delivery in batch:
                 assert delivery.id not in seen
@@ -283,10 +285,10 @@ async def test_claims_of_many_notice_the_dead_whoever_comes_first(on: Kit) -> No
 # -------------------------------------------------------------------- suspects
 
 
-async def _drain(on: Kit, source: RowLockSource, poison: bytes) -> int:
+async def _drain(on: Kit, source: QueueSource, poison: bytes) -> int:
     """Handle everything until the poison comes, which kills the process; answer how many were handled."""
     handled = 0
-    while not source._stopped:
+    while not source.is_stopped:
         if not await on.sql.fetchval(
             "select exists (select from streamfw.message m join streamfw.consumer c on c.id = m.consumer "
             "where queue = 'q')"
@@ -315,7 +317,7 @@ async def test_one_crashing_row_among_a_thousand_makes_one_dead_letter(on: Kit) 
         lives += 1
         source = await opened(on)
         handled += await _drain(on, source, b"437")
-        if source._stopped and not source._closed:
+        if source.is_stopped and not source.is_closed:
             break
         assert lives < 10
     assert handled >= 999

@@ -20,8 +20,9 @@ from streamfw.message import ERROR_TYPE, Headers
 from streamfw.outcome import ACK, RELEASE, DeadLetter, Drop, Outcome, Retry
 from streamfw_postgres import PostgresBroker, Queue
 from streamfw_postgres.consume.deliveries import PostgresDelivery
-from streamfw_postgres.rowlock.source import RowLockSource
-from tests.brokers.postgres.postgres_kit import Kit, RecordingPump, ack, bodies, fetch, kit, outgoing, settle
+from streamfw_postgres.consume.reader import QueueSource
+from streamfw_postgres.rowlock.source import QueueRowLocks
+from tests.brokers.postgres.postgres_kit import Kit, RecordingPump, ack, bodies, fetch, kit, outgoing, sent_by, settle
 from tests.helpers import BEFORE_TIMERS, eventually, worked_off
 from tests.services.postgres import Postgres
 
@@ -40,9 +41,9 @@ def endless_claims(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("streamfw_postgres.rowlock.open_claims.MAX_ROWLOCK_CLAIM_SECONDS", 3600.0)
 
 
-async def opened(on: Kit, name: str = "q", **options: Any) -> RowLockSource:
+async def opened(on: Kit, name: str = "q", **options: Any) -> QueueSource:
     source = await on.open(name, **options)
-    assert isinstance(source, RowLockSource)
+    assert isinstance(source.reader.locks, QueueRowLocks)
     return source
 
 
@@ -189,7 +190,7 @@ async def test_a_giant_that_another_wrote_is_put_aside_unread(database: Postgres
 OUTCOMES: list[Outcome] = [ACK, Retry(0), Retry(50), RELEASE, Drop()]
 
 
-async def _every_outcome(on: Kit, source: RowLockSource, got: list[PostgresDelivery]) -> None:
+async def _every_outcome(on: Kit, source: QueueSource, got: list[PostgresDelivery]) -> None:
     why = DeadLetter("ValueError: no")
     why.error_type = "ValueError"
     assert not await settle(source, *zip(got, [*OUTCOMES, why], strict=True))
@@ -346,7 +347,7 @@ async def test_close_gives_back_at_once_without_an_attempt(on: Kit) -> None:
     await on.connection.publish([outgoing("q") for _ in range(300)])
     got = await fetch(source, 200)
     slow = await fetch(source, 50)
-    await source.open_claims.convert_to_leases(slow)
+    await source.reader.locks.open_claims.convert_to_leases(slow)
     await ack(source, got[:100])
     pending = asyncio.create_task(fetch(other, 300))
     await source.close()
@@ -374,9 +375,9 @@ async def test_a_claim_on_its_way_at_stop_lets_go(on: Kit) -> None:
     assert await on.sql.fetchval("select count(*) from streamfw.claim_journal") == 0
 
 
-def _waiting(source: RowLockSource) -> bool:
-    return source._group.claim_connection._lock.locked() or any(
-        h.borrowed._lock.locked() for h in source.open_claims.connections.all
+def _waiting(source: QueueSource) -> bool:
+    return source.reader.group.claim_connection._lock.locked() or any(
+        h.borrowed._lock.locked() for h in source.reader.locks.open_claims.connections.all
     )
 
 
@@ -449,7 +450,7 @@ async def test_what_ends_a_claim_never_runs_on_another_connection(on: Kit) -> No
     await on.publish("q", b"1", b"2")
     one, two = await fetch(source)
     await ack(source, [one])
-    claim = source.open_claims.claims.copy().pop()
+    claim = source.reader.locks.open_claims.claims.copy().pop()
     claim.holder._on_lost = lambda _: None  # the news of the loss is late
     await _end_session(on, one)
     theirs = await asyncio.wait_for(fetch(other), BEFORE_TIMERS)
@@ -477,7 +478,7 @@ async def test_a_server_that_ends_every_connection(on: Kit) -> None:
     await ack(source, again)
 
 
-async def _reopened(source: RowLockSource) -> None:
+async def _reopened(source: QueueSource) -> None:
     """As the runtime does: again, where a connection was not known to be lost yet."""
     while True:
         try:
@@ -511,7 +512,7 @@ async def test_a_process_that_stands_still_loses_its_rows(database: Postgres) ->
         await still.publish("q", b"1")
         (delivery,) = await fetch(source)
         assert await still.locked() == [b"1"]
-        claims = list(source.open_claims.claims)
+        claims = list(source.reader.locks.open_claims.claims)
         for held in claims:
             assert held.timer is not None
             held.timer.cancel()  # what stands still runs no timer
@@ -533,7 +534,7 @@ async def test_a_half_open_peer_does_not_hold_rows_for_long(database: Postgres) 
             names = ("tcp_keepalives_idle", "tcp_keepalives_interval", "tcp_keepalives_count", "tcp_user_timeout")
             return tuple([int((await connection.fetchval(f"show {n}")).rstrip("ms")) for n in names])
 
-        idle, interval, count, user = await source.open_claims.connections.all[0].borrowed.run(shown)
+        idle, interval, count, user = await source.reader.locks.open_claims.connections.all[0].borrowed.run(shown)
         assert idle + interval * count <= 60
         assert 0 < user <= 60_000
 
@@ -565,11 +566,11 @@ async def test_what_a_claim_costs(on: Kit, attempts: int | None, statements: int
     await ack(source, await fetch(source, 100))
     await eventually(lambda: _left(on, 700))
     source._timing.tick_at = source._timing._earliest_tick_at = now() + 600
-    before = source.sent
+    before = sent_by(source)
     for left in (600, 500, 400):
         await ack(source, await fetch(source, 100))
         await eventually(lambda left=left: _left(on, left))  # type: ignore[misc]
-    assert source.sent - before == 3 * statements
+    assert sent_by(source) - before == 3 * statements
 
 
 # ------------------------------------------------------------------- mistakes

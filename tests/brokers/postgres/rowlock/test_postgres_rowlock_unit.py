@@ -15,8 +15,9 @@ from streamfw.errors import BrokerError, BrokerRefused, LeaseLost
 from streamfw.outcome import ACK, RELEASE, Backoff, DeadLetter, Retry
 from streamfw_postgres import PostgresBroker, Transaction
 from streamfw_postgres.consume.deliveries import PostgresDelivery
+from streamfw_postgres.consume.reader import QueueSource
 from streamfw_postgres.rowlock.locked_claims import HandlerClaimConnection, LockedClaim
-from streamfw_postgres.rowlock.source import RowLockSource
+from streamfw_postgres.rowlock.source import QueueRowLocks
 from streamfw_postgres.rowlock.transaction import LeasedTransaction, LockedTransaction
 from tests.brokers.postgres.postgres_kit import Kit, ack, bodies, fetch, kit, settle
 from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
@@ -32,9 +33,9 @@ async def on(database: Postgres) -> AsyncIterator[Kit]:
         yield made
 
 
-async def opened(on: Kit, **options: Any) -> RowLockSource:
+async def opened(on: Kit, **options: Any) -> QueueSource:
     source = await on.open("q", transactional=True, dead_letter="q.dead", **{"workers": 3, **options})
-    assert isinstance(source, RowLockSource)
+    assert isinstance(source.reader.locks, QueueRowLocks)
     return source
 
 

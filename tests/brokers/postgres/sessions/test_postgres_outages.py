@@ -193,7 +193,7 @@ async def test_a_row_that_somebody_has_locked_does_not_hold_up_the_others(on: Ki
         errors = await settle(source, (got[3], Retry(60)), (got[4], Retry(60)))
         assert [(type(error), error.delivery) for error in errors] == [(SettleBlocked, got[4])]
         # A wait for the known lock would fail the settlement.
-        source._group.settle_connection._call_settings = {"lock_timeout": "0"}
+        source.reader.group.settle_connection._call_settings = {"lock_timeout": "0"}
         assert [e.delivery for e in await ack(source, [got[1], got[5]])] == [got[1]]
         assert not got[1].lost
     assert not await ack(source, [got[1]])

@@ -135,7 +135,7 @@ async def test_a_lost_session_is_not_lent_any_more(database, monkeypatch, settle
         got = await fetch(source)
         if settled:  # the next transaction has begun
             await ack(source, got)
-            await source.open_claims.end_all()
+            await source.reader.locks.open_claims.end_all()
         assert on.connection.sessions.lent_count == 1
         await on.sql.execute("select pg_terminate_backend($1)", got[0].claim.holder.borrowed.pid)
         await eventually(lambda: not on.connection.sessions.lent_count)

@@ -8,12 +8,12 @@ from unittest.mock import Mock
 
 from streamfw.broker import Settlement, Subscription, Waiting
 from streamfw.brokerkit.leases.claim_state import PollTiming
-from streamfw.brokerkit.leases.claims import Claims
 from streamfw.brokerkit.leases.due_rows import DueRow
+from streamfw.brokerkit.leases.reader import TableReader, TableTraits
 from streamfw.brokerkit.leases.rows import LeasedDelivery
-from streamfw.brokerkit.leases.source import SourceSettings, TableSource, TableTraits
+from streamfw.brokerkit.leases.source import SourceSettings, TableSource
 from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, update_for_outcome
-from streamfw.brokerkit.own_tables.source import RowSource
+from streamfw.brokerkit.own_tables.reader import RowClaimer, RowReader, TableAccess
 from streamfw.contracts.subscription import NoPump
 from streamfw.errors import BrokerUnavailable
 from streamfw.outcome import ACK
@@ -232,9 +232,44 @@ class Pump(NoPump):
         self.valid_until = now() + seconds
 
 
-class TableClaims(Claims):
-    async def _claim_rows(self, limit, max_inline_bytes, claim):
-        return await self._table.claim(limit, max_inline_bytes, claim, self.rows_to_skip()), False
+class TableClaimer:
+    def __init__(self, source, table):
+        self._source = source
+        self._rows = table
+        self.rows_to_skip = source.rows_to_skip
+
+    async def claim_rows(self, limit, max_inline_bytes, claim):
+        return await self._rows.claim(limit, max_inline_bytes, claim, self.rows_to_skip()), False
+
+    async def filter_deliverable(self, batch):
+        return batch
+
+    release_unseen = RowClaimer.release_unseen
+
+
+class Reader(RowReader):
+    """It times its claims as `RowReader` does for any table, and adds none of its rules for a user's table."""
+
+    def __init__(self, source, table, traits):
+        self._source = source
+        self._access = TableAccess(table=None, rows=table, due_reader=table)
+        self._is_ordered = False
+        self._cooldown_until = 0.0
+        self._expects_delayed_rows = True
+        self.table = self.due_reader = table
+        self.traits = traits
+        self.claimer = TableClaimer(source, table)
+        self.timing = PollTiming(POLL, source.timing_changed)
+
+    def on_row_free(self, priority, row_id):
+        self._source.freed.append(row_id)
+
+    health = TableReader.health
+    on_another_server = TableReader.on_another_server
+
+    async def _seconds_until_due(self):
+        pauses = [row.until - now() for row in self.table.rows.values() if not row.token and row.until > now()]
+        return min(pauses, default=None)
 
 
 class Source(TableSource):
@@ -247,21 +282,7 @@ class Source(TableSource):
         traits = TableTraits(
             rows_lock_their_key=is_ordered, stores_delays=is_ordered, may_have_triggers=may_have_triggers
         )
-        super().__init__(self.home, subscription, self.table, settings, traits)
-        self._claimer = TableClaims(self._claim_context)
-        self._timing = PollTiming(POLL, self._timing_changed)
-        self._due_reader = self.table
-
-    def _on_row_free(self, priority, row_id):
-        self.freed.append(row_id)
-
-    # The two steps that `RowSource` has for any table.
-    _due_or_wait = RowSource._due_or_wait
-    _after_claim = RowSource._after_claim
-
-    async def _seconds_until_due(self):
-        pauses = [row.until - now() for row in self.table.rows.values() if not row.token and row.until > now()]
-        return min(pauses, default=None)
+        super().__init__(self.home, subscription, settings, lambda source: Reader(source, self.table, traits))
 
     async def take(self, limit=100, max_bytes=10**8, within=0.5):
         """Return what a fetch finds without waiting for the poll."""

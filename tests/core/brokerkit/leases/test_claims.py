@@ -1,7 +1,7 @@
 """What a source claims, and what it gives back without using an attempt."""
 
 import asyncio
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -278,7 +278,7 @@ async def test_a_busy_source_leaves_new_rows_to_others_but_helps_with_a_backlog(
     source.join_election(Mock(has_others=has_others))
     pump.has_idle_worker = False
     assert [ids(await source.take(1)) for _ in range(3)] == [[1], [2], []]
-    source.candidate.start_sampling.assert_called_with(source)
+    assert source.candidate.start_sampling.call_args == (call(source) if has_others else None)
     table.rows[3] = Stored()
     source.wake()
     fetching = await started(source.take())

@@ -74,7 +74,7 @@ async def test_claims_pass_over_the_key_of_a_transaction_only_when_its_lease_has
     source.in_flight.locked_ids.add(1)
     for spared in ({}, {1: "a"}):
         await asyncio.sleep(0.6 * TERM)
-        assert source._claimer.rows_to_skip() == spared
+        assert source.claims.rows_to_skip() == spared
 
 
 @in_virtual_time

@@ -137,16 +137,16 @@ async def test_a_commit_during_a_tick_causes_another_one(database):
             await asyncio.sleep(0.1)
         await asleep(app)
         (source,) = (pump.source for pump in helpers.pumps_of(app))
-        look = source._claimer.scan
+        look = source.reader.claimer.scan
 
         async def look_before_the_commit():
-            source._claimer.scan = look
+            source.reader.claimer.scan = look
             row = await look()
             await slow.execute("commit")
             await eventually(lambda: source._timing.wants_claim)
             return row
 
-        source._claimer.scan = look_before_the_commit
+        source.reader.claimer.scan = look_before_the_commit
         source.wake(1e-6)
         await eventually(lambda: seen == [1, 2, 3, 4, 0])
 

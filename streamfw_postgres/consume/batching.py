@@ -30,14 +30,14 @@ import asyncpg
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerError
 from streamfw.util.signal import Signal
-from streamfw_postgres.consume.claim_requests import ClaimRequest, Record
-from streamfw_postgres.consume.deliveries import PostgresDelivery
-from streamfw_postgres.consume.polling import Poller
 from streamfw_postgres.schema.identifiers import with_schema
 from streamfw_postgres.sessions.dedicated import Cut
 from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 
-from .statements import CLAIM, CLAIM_ORDERED
+from .batch_statements import CLAIM, CLAIM_ORDERED
+from .claim_requests import ClaimRequest, Record
+from .deliveries import PostgresDelivery
+from .polling import Poller
 
 log = logging.getLogger("streamfw.postgres")
 
@@ -224,7 +224,7 @@ class StatementBatcher:
                 await asyncio.sleep(min(cooldown, _MAX_COOLDOWN_SECONDS))
 
     async def _send(self, claims: Sequence[_PendingClaim], acks: Sequence[_PendingAck]) -> None:
-        """Run one statement, and pass each waiting caller its result. `statements` describes parameters and columns."""
+        """Run one statement, and pass each waiting caller its result. See `batch_statements` for its columns."""
         # For each claim token, the member that must still exist for the token's rows to be deleted.
         fences = {row.claim.token: ack.member for ack in acks for row in ack.rows}
         # One tuple per field of `ClaimRequest`: 0 consumer, 1 limit, 2 token, 3 lease, 4 max_inline_bytes, 5

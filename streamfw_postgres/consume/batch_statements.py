@@ -26,8 +26,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from streamfw_postgres.consume.claim_deadlines import one_unless_late_sql
 from streamfw_postgres.schema.shards import ALL_SHARDS, SHARD_SQL
+
+from .claim_deadlines import one_unless_late_sql
 
 _QUEUE_SUBSCRIPT = "[array_position($3::int[], m.consumer)]"  # picks a parameter's value for the queue of row m
 # `_PAGES_READ` measures what a scan costs, by the transaction's statistics of the index. Unlike a clock, these counters
