@@ -66,11 +66,11 @@ async def test_a_worker_that_waits_for_its_limit_leaves_the_templates_worker_to_
     later_worker = await started(later.acquire())
 
     limited.allow(0)  # another process has got the group's only permit
-    running.member.finish_call(1.0)
+    running.quota_user.finish_call(1.0)
     await moment()
     assert (limited_worker.done(), later_worker.done()) == (False, True)
     assert await later_worker
 
-    later.member.finish_call(1.0)
+    later.quota_user.finish_call(1.0)
     limited.allow(1)
     assert await limited_worker
