@@ -10,6 +10,7 @@ import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
 
 from streamfw import App, DeadLetter, Retry, Shared, discarding, subscriber
+from streamfw.administration import Retrying
 from streamfw.broker import Subscription
 from streamfw.brokerkit.shared.presence import PresenceReporter
 from streamfw.brokerkit.shared.reader import SharedReader
@@ -75,7 +76,7 @@ async def test_waiting_retries_are_listed(site, broker, order):
     async with App(fail, brokers=site.brokers).running() as app, site.brokers[broker].connect() as connection:
         await app.publish(site.name, 1, key="k", broker=broker)
         listed = Subscription(site.name, "g", source=source.within(site.brokers, None))
-        (one,) = await eventually(lambda: connection.retries(listed))
+        (one,) = await eventually(lambda: Retrying.of(connection).retries(listed))
     assert (one.body, one.key, one.attempt, one.holds_key) == (b"1", "k", 2, order is not None)
     assert time.time() + LONG / 2 < one.due < time.time() + LONG + 1
 
