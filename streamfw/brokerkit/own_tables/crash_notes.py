@@ -34,7 +34,7 @@ class CrashNotes:
     """The notes of one subscription."""
 
     def __init__(self, store: RateStore, subscription: Subscription, table: str, log: logging.Logger) -> None:
-        self._store = RateStore.of(store)
+        self._store = store
         self._scope = _digest(table, subscription.name)
         self._crashes_in_groups = crashes_in_groups(subscription)
         self._trouble = Trouble(log, f"counting the crashes of rows in {table!r}")

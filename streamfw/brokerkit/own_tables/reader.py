@@ -184,7 +184,7 @@ class RowReader(TableReader[TableRow]):
         crash_notes = None
         is_leased_own_table = is_own_table and table.form == "lease"
         if is_leased_own_table and has_crash_limit(subscription) and isinstance(source.owner, RateStore):
-            crash_notes = CrashNotes(source.owner, subscription, table.table, access.rows.log)
+            crash_notes = CrashNotes(RateStore.of(source.owner), subscription, table.table, access.rows.log)
         self.crash_counts = crash_notes
         self.claimer = RowClaimer(source, access, self.retries, crash_notes)
         self.skip_refused = self.claimer.skip_refused

@@ -45,7 +45,7 @@ class CrashRecords:
     """
 
     def __init__(self, store: CrashStore, subscription: Subscription) -> None:
-        self._store = CrashStore.of(store)
+        self._store = store
         # Processes with replication slots of their own handle the same changes at the same time.
         self._scope = _digest(subscription.name, subscription.group, facts_of(subscription.source).slot)
         self._lock = asyncio.Lock()  # keeps the exchanges in order

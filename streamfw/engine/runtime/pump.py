@@ -169,7 +169,7 @@ class Pump:
             await self.plan.limiter.connect(self.plan.subscription)
         self.loop = asyncio.get_running_loop()
         if isinstance(connection, CrashStore) and self._needs_crash_guard:
-            guard = CrashGuard(self.plan, self._lifecycle, self._parts, connection)
+            guard = CrashGuard(self.plan, self._lifecycle, self._parts, CrashStore.of(connection))
             await guard.open()
             self._crash_guard = guard
             self.settler.on_ended = guard.record_ended
