@@ -341,7 +341,8 @@ class Listener:
                 return
 
     def _on_notification(self, _connection: object, pid: int, channel: str, payload: object) -> None:
-        self._election.on_notification(channel, str(payload), pid)
+        if channel == self._channels[0] or self._candidate.is_standby:
+            self._election.on_notification(channel, str(payload), pid)
         if payload == "p=":
             self._on_burst()
         # Channel 0 is that of the election. This process's publishers have already woken its sources directly.

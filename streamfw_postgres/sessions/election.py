@@ -102,11 +102,11 @@ class LeaderElection:
         self._notification_count = 0  # since the last check, while it stands by
 
     def on_notification(self, channel: str, payload: str, pid: int) -> None:
-        """Wake `step` for a call from another process. Count other notifications, and wake it if they are steady."""
+        """Wake `step` for a call from another process, or if the notifications that come in standby are steady."""
         if channel == self._all_channels[0]:
             if payload == str(self._election_id) and pid != self._connection.pid:
                 self._candidate.changed.set()
-        elif self._candidate.is_standby:
+        else:
             self._notification_count += 1
             if self._notification_count == STEADY_NOTIFICATIONS and not self._needs_all():
                 self._candidate.changed.set()

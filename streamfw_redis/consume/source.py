@@ -1,7 +1,7 @@
 """`StreamReader`: reads the messages of one subscription to a Redis stream, through its consumer group.
 
-The subscription's `TableSource` has the logic of leases that all lease-based brokers share. This module
-adds how Redis claims entries, and how an idle source waits. `scripts` explains what happens on the server.
+The subscription's `TableSource` has the logic of leases that all lease-based brokers share. This module adds how
+Redis claims entries, and how an idle source waits. `scripts` explains what happens on the server.
 
 **Claiming.** The script `CLAIM` takes released entries, due retries and new entries. But an entry that passes through
 Lua costs the server three times as much. So a backlog of small entries is read with plain ``XREADGROUP``, and the
