@@ -1,8 +1,8 @@
 """Finds messages that cannot finish, because a broker is full or unreachable when their handler publishes.
 
-For example, the handler of "orders" publishes to a full queue. We call such a failed publish a *refusal*. The order is
-then retried without counting an attempt, so its retries can go on for ever. The health of the broker does not show this
-problem: any other publish makes the broker healthy again, and so does a long delay between two retries.
+For example, the handler of "orders" publishes to a full queue. After that refusal, the order is retried without
+counting an attempt, so its retries can go on for ever. The health of the broker does not show this problem: any other
+publish makes the broker healthy again, and so does a long delay between two retries.
 
 So `BlockedMessages` remembers the last refusal of each message, and describes these messages for the subscriber's
 health. `FailureStreak` passes it the outcomes. A `Blockage` tells whether the queue or topic that refused has accepted

@@ -1,8 +1,8 @@
 """Finds a subscriber whose handler fails every message in this process, for example because of a wrong setting.
 
-A *streak* is the failures since the last success. An exception, a dead letter and a `Retry` that uses an attempt are
-failures. A streak is logged, and named in the subscriber's diagnosis, once it has lasted `MIN_SECONDS` seconds and has
-hit `MIN_KEYS` different keys. These rules keep a few bad messages from looking like a broken process:
+An exception, a dead letter and a `Retry` that uses an attempt are failures. A streak is logged, and named in the
+subscriber's diagnosis, once it has lasted `MIN_SECONDS` seconds and has hit `MIN_KEYS` different keys. These rules keep
+a few bad messages from looking like a broken process:
 
 - One bad key is never enough. A message without a key counts as a key of its own.
 - A message that has already failed before the last success does not count, because it is a bad message that keeps
@@ -10,8 +10,7 @@ hit `MIN_KEYS` different keys. These rules keep a few bad messages from looking 
 - The messages of a batch that fail with one error count once, because one of them may be the cause.
 
 Successes are not reported to this module, so they cost nothing. Instead, each failure reads the count of
-acknowledgements of the *pump*, the loop that runs the subscriber. If that count has changed, a success has ended the
-streak.
+acknowledgements of the pump. If that count has changed, a success has ended the streak.
 
 A process cannot tell its own fault from the fault of a service which all processes call. So the subscriber stays
 healthy, and `streamfw.administration.replicas` compares the processes.

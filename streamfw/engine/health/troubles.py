@@ -1,4 +1,4 @@
-"""The current problems of a pump (the loop of one subscriber), which health reports until they are over.
+"""The current problems of a pump, which health reports until they are over.
 
 An example is "fetching" while the broker is down. The pump keeps retrying such an activity, and calls `Troubles.record`
 with each error, and with None at the first success.

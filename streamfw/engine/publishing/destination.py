@@ -1,8 +1,6 @@
 """The facts about one broker of an app that decide how a message is published there.
 
-The build makes one `Destination` per broker, and the parts of the publish path read it. The *store* is the database
-that supplies the features that the broker lacks. Its *outbox* holds messages until a *relay* forwards them to the
-broker. A *stamp* identifies a publish, so that a consumer's database can skip the copies that a relay resends.
+The build makes one `Destination` per broker, and the parts of the publish path read it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checks that a publish or a cancellation does not *escape*: stay although the transaction around it is rolled back.
+"""Checks that a publish or a cancellation does not escape from the transaction around it.
 
 In a transactional handler, whose transaction is its "unit" of work, an escape into the handler's own database is
 refused, and one to another broker gets a warning. Outside such handlers, `check_effect` may warn.

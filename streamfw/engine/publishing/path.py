@@ -4,8 +4,7 @@ A message is made by the `MessagePreparer`, passes the middleware in the `Transm
 transaction, outbox or connection that `TargetChooser` chooses. `PublishPath` joins these parts.
 
 `App.publish` and each `Publisher` end up here. An app has one path per broker, which `JobRecordingPath` wraps for the
-names of jobs. A publish *escapes* if it is made inside a transaction but is no part of it, so that a rollback does not
-undo it. That gets a warning.
+names of jobs. A publish that escapes from the transaction around it gets a warning.
 
 This code runs for each message, so it avoids function calls where a comparison will do.
 """

@@ -1,9 +1,8 @@
 """Turns a payload and its options into a message, and refuses a message that the broker can never take.
 
-It is the first step of a `PublishPath`. `build_message` has separate ways for a broadcast, for a row of an *own table*
-(a table of the user's that serves as a queue), and for the usual message. `check` compares a message with the broker's
-capabilities, and with what the app's store can supply (`Destination.waiting`). This code runs for each message, so it
-avoids function calls.
+It is the first step of a `PublishPath`. `build_message` has separate ways for a broadcast, for a row of an own table,
+and for the usual message. `check` compares a message with the broker's capabilities, and with what the app's store can
+supply (`Destination.waiting`). This code runs for each message, so it avoids function calls.
 """
 
 from __future__ import annotations

@@ -67,8 +67,7 @@ class ReplyInbox:
     `member` is unique to this inbox, and is part of its address. `on_failure` gets the error that ends the inbox's
     subscription. `app_name` is None if the app has no name.
 
-    The inbox is opened by the first request. It then runs a `Pump` of its own, the loop that fetches messages as for
-    any subscriber, with `_on_reply` as the handler.
+    The inbox is opened by the first request. It then runs a `Pump` of its own, with `_on_reply` as the handler.
     """
 
     def __init__(

@@ -1,9 +1,9 @@
 """Chooses the target of each published message: a transaction, the outbox, or the connection to the broker.
 
 A publish inside a handler should take effect with the handler's transaction (its "unit" of work), or not at all. If
-that transaction is on this broker, it takes the message itself. If it is in the app's *store*, a database, the message
-becomes a row of the *outbox* there, which a relay forwards after the commit. Delayed and unique messages may have to
-wait in the store too.
+that transaction is on this broker, it takes the message itself. If it is in the app's store, the message becomes a row
+of the outbox there, which a relay forwards after the commit. Delayed and unique messages may have to wait in the store
+too.
 
 `Reachability.startup_gate` is set while the broker has been unreachable since the app started.
 """

@@ -1,8 +1,19 @@
 """The runtime: the way of a message from its source to its handler, and of its outcome back to the source.
 
 A *delivery* is a message as a source hands it over. To *settle* it is to tell the broker its outcome, and to *release*
-it is to give it back without counting an attempt. Each subscriber has one `Pump` (in `pump`), the loop that moves its
-deliveries. The pump starts the parts below and drains them, and `pump_parts` creates and connects the central ones.
+it is to give it back without counting an attempt. Each subscriber has one *pump*, the loop that fetches its deliveries,
+runs their handlers and settles them. The pump starts the parts below and *drains* them, which is a graceful stop:
+running handlers may finish, and no new ones start. `pump_parts` creates and connects the central parts.
+
+- A delivery is *in flight* from its fetch until it is settled. It is *ready* while it waits for a worker.
+- A *lane* is the fetched deliveries of one key or partition (`Delivery.lane`), which run one after another. Only the
+  first of them has the lane, and the later ones are *parked* behind it.
+- A *held* delivery waits in the process for a retry or a limit, or behind a delivery of its lane that does. A
+  *postponed* one continues the delay of a retry that began in another process.
+- A delivery is *lost* if this process's claim on it has ended too early, so that another process may have it. A claim
+  or a commit is *in doubt* if it was sent, but no reply has come back.
+- A *tick* is a run of the fetcher's periodic timer.
+
 Start with `pump`. A delivery takes five steps:
 
 1. Fetch. `Fetcher` (`fetcher`) fetches while `FetchBudget` (`fetch_budget`) allows it, and `prefetch_size` adapts that

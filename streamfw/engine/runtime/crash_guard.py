@@ -59,7 +59,7 @@ class _Announced:
 
 
 class CrashGuard:
-    """The guard of one pump, which is the loop of one subscriber. It is also the `Evidence` of its `Isolator`.
+    """The guard of one pump. It is also the `Evidence` of its `Isolator`.
 
     - `is_careful`: the fetcher has to call `wait_for_room`.
     - `is_needed`: the fetcher has to pass its deliveries through `admit`.

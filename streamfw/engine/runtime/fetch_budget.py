@@ -1,16 +1,12 @@
 """Decides how many messages a subscriber may fetch next. This is its backpressure.
 
-A *pump* is the loop of one subscriber: its fetcher fetches deliveries, its workers run their handlers, and its settler
-reports the outcomes to the source. A delivery is *in flight* from its fetch until it is settled. Basically, the fetcher
-may fetch the size of the prefetch minus the deliveries in flight. With a prefetch of 100 and 40 in flight, that is 60.
-There are three refinements:
+Basically, the fetcher may fetch the size of the prefetch minus the deliveries in flight. With a prefetch of 100 and 40
+in flight, that is 60. There are three refinements:
 
-- A *held* delivery waits in the process for a retry or a limit, or behind a delivery of its key that does. `Lanes`,
-  which keeps the deliveries of each key in order, counts them. Held deliveries have a limit of their own (`held=`), and
-  do not count against the prefetch. So one failing key does not stop the others.
+- `Lanes` counts the held deliveries. They have a limit of their own (`held=`), and do not count against the prefetch.
+  So one failing key does not stop the others.
 - The fetcher usually waits until half of the capacity is free, so that fetches are few and large.
-- A *template* is a subscriber with many subscriptions, whose pumps share one quota of workers. That quota limits their
-  fetches too.
+- The pumps of a template's subscriptions share one quota of workers. That quota limits their fetches too.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Lets an operator see, retry and remove the messages that one pump has fetched.
 
-A *pump* is the loop of one subscriber. The messages are collected on request, so this adds no work per message.
+The messages are collected on request, so this adds no work per message.
 """
 
 from __future__ import annotations

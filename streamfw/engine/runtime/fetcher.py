@@ -1,15 +1,11 @@
 """Fetches deliveries for the workers, adapts the prefetch to the speed of the handlers, and reopens a failed source.
 
-A *pump* is the loop of one subscriber, and fetching is its first step. `Fetcher.run` repeats these steps:
+Fetching is the first step of a pump. `Fetcher.run` repeats these steps:
 
 - Wait until `FetchBudget` allows some number of messages.
-- Fetch them from the *source*, which is the subscription's reader at the broker. After a transient error,
-  `SourceReopener` opens the source again.
+- Fetch them from the source. After a transient error, `SourceReopener` opens the source again.
 - Put the deliveries into the queue of the workers.
 - Measure the bodies and the speed of the handlers, from which `PrefetchSize` computes how many messages to fetch ahead.
-
-A *lane* is the fetched deliveries of one key or partition, which run in order. A *tick* is a run of the fetcher's
-periodic timer.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ Three kinds of handlers go on:
   may itself have blocked the loop. It would then be cancelled at every delivery, and never end.
 
 A block of the event loop is detected by a timer that fires late. There are two such timers: the fetcher's periodic
-*tick*, and a faster *probe* while handlers run. A block does not count if it ends within the time for which the source
+tick, and a faster *probe* while handlers run. A block does not count if it ends within the time for which the source
 has declared its claims valid (`PumpControl.claims_valid_for`). That time is by default 8 s with leases (a quarter of
 `lease`), up to 9 s on the write-ahead log, 90 % of Kafka's `session_timeout`, and one `heartbeat` on RabbitMQ. A source
 that declares no such time is affected by a block of about a second.

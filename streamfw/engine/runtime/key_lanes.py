@@ -1,8 +1,7 @@
 """Keeps the deliveries of one key in order, and keeps deliveries during the delay before their next attempt.
 
-A *lane* is the fetched deliveries of one key or partition (`Delivery.lane`), which run one after another. Only the
-first of them *has* the lane. The later ones are *parked* behind it. A delivery is *delayed* while it waits for a timer,
-because of a retry or a limit. Each *pump*, the loop of one subscriber, has one `Lanes` object, which its workers use.
+A delivery is *delayed* while it waits for a timer, because of a retry or a limit. Each pump has one `Lanes` object,
+which its workers use.
 
 For example, a1 and a2 have the key "a". A worker takes a1, so `active["a"]` becomes None. Another worker finds the lane
 taken and parks a2, so `active["a"]` becomes `deque([a2])`. When a1 is finished, its worker continues with a2. If a1

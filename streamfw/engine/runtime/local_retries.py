@@ -6,8 +6,7 @@
 2. When the timer ends, `LocalRetries.requeue` puts the delivery into the `RetryQueue`, before the new messages.
 3. A worker takes it like any other message.
 
-A *lane* is the fetched deliveries of one key or partition, which run one after another. A retry may keep its lane, so
-that the later deliveries wait too. A *postponed* delivery continues a delay that began in another process.
+A retry may keep its lane, so that the later deliveries wait too.
 """
 
 from __future__ import annotations

@@ -14,9 +14,9 @@ If middleware answers a failed call with `Ack`, the whole transaction is rolled 
 succeeded, or it may have stored or published something in place of the failed work. That must not be lost. So the
 message is handled again in that case too, and from then on a failed call is undone before that middleware continues.
 
-A `SavepointGuard` puts one layer before and one behind each middleware, and so sees all its calls. A *unit*
-(`UnitOfWork`) is the handler's transaction. Its `watch` counts the uses of the transaction and tracks its savepoints.
-Its `loan` is set while an ORM uses the connection, and keeps the ORM's own state in step with a rollback.
+A `SavepointGuard` puts one layer before and one behind each middleware, and so sees all its calls. The `watch` of the
+unit (`UnitOfWork`) counts the uses of the transaction and tracks its savepoints. Its `loan` is set while an ORM uses
+the connection, and keeps the ORM's own state in step with a rollback.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Carries out the outcome of a delivery: has it settled at its source, or keeps it here for another attempt.
 
-A worker passes an acknowledgement straight to the *settler*, the task that sends outcomes to the source. Every other
-outcome comes to `OutcomeDispatcher.dispatch`, which has one branch for each:
+A worker passes an acknowledgement straight to the settler. Every other outcome comes to `OutcomeDispatcher.dispatch`,
+which has one branch for each:
 
 - `SETTLED`: the handler's transaction has already settled the message, so it is only counted.
 - `NotYet`: the message must wait before its handler, usually for a limit. It waits here or at its source.
@@ -14,8 +14,7 @@ outcome comes to `OutcomeDispatcher.dispatch`, which has one branch for each:
 
 `NotYet` and `NotBegun` are kinds of `Release`, and none of the three counts an attempt.
 
-A *lane* is the fetched deliveries of one key or partition, which run one after another. A delivery that waits here may
-keep its lane, so that the later deliveries wait too. A delivery is *lost* if this process's claim on it has ended.
+A delivery that waits here may keep its lane, so that the later deliveries wait too.
 """
 
 from __future__ import annotations

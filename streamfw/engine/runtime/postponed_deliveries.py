@@ -3,9 +3,8 @@
 For example, a process stops while a message waits 60 seconds for its retry. The next process fetches that message at
 once, and must wait for the rest of the delay. Its source reports this with `PumpControl.postpone`.
 
-A postponed delivery stays among the messages that are ready for a worker, so that it keeps its position in its *lane*:
-the deliveries of its key, which run in order. When a worker reaches it, `Lanes` delays it like any retry. The later
-messages of the lane may be *parked*, which means queued behind it.
+A postponed delivery stays among the messages that are ready for a worker, so that it keeps its place in its lane. When
+a worker reaches it, `Lanes` delays it like any retry. The later messages of the lane may be parked behind it.
 """
 
 from __future__ import annotations

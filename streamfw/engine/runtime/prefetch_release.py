@@ -1,12 +1,8 @@
 """Gives fetched messages back to the broker if another process could start them sooner.
 
 For example, a process has prefetched 100 messages, and then its handlers turn out to take a second each. Other
-processes may be idle meanwhile. So it *releases* the surplus, which counts no attempt. Messages are also released when
-the source asks for that, when an operator pauses the group, and when this process cannot start any handler
-(`StartFailureBreaker`).
-
-A *pump* is the loop of one subscriber. Its *ready* messages wait for a worker. A *lane* is the fetched deliveries of
-one key or partition, which run in order.
+processes may be idle meanwhile. So it releases the surplus. Messages are also released when the source asks for that,
+when an operator pauses the group, and when this process cannot start any handler (`StartFailureBreaker`).
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ many). `max_size` and the byte budget `max_bytes` are upper limits.
 
 A prefetch that has grown is filled in halves. One half is fetched while the workers use the other.
 
-Messages that wait for a retry, and the messages of their keys behind them, are *held*. They do not count against the
-size, because one blocked key must not stop the others. They count against the bytes, because they use memory.
+Held messages do not count against the size, because one blocked key must not stop the others. They count against the
+bytes, because they use memory.
 """
 
 from __future__ import annotations

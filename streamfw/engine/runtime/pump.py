@@ -1,4 +1,4 @@
-"""The *pump*: the loop that runs one subscriber. This module connects its parts, starts them and drains them.
+"""Connects the parts of a pump, starts them and drains them.
 
 A pump has three kinds of tasks:
 
@@ -6,8 +6,8 @@ A pump has three kinds of tasks:
 - Each *worker* takes a delivery from that queue, runs the handler, and appends the outcome to `Settler.queue`.
 - The *settler* sends these outcomes to the source. That lowers `budget.in_flight`, which lets the fetcher fetch more.
 
-The app calls `Pump.open`, `Pump.start` and finally `Pump.drain`, which is a graceful stop. Everything runs in one
-thread, so there are no locks. The docstring of this package lists the parts by their steps.
+The app calls `Pump.open`, `Pump.start` and finally `Pump.drain`. Everything runs in one thread, so there are no locks.
+The docstring of this package lists the parts by their steps.
 
 A source whose settlement is "positional" reads a log, such as a Kafka partition, and stores one position instead of an
 outcome for each message.

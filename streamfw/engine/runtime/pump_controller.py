@@ -1,12 +1,8 @@
 """The object through which a source, and the other pumps of the app, steer and query a pump.
 
-A *pump* is the loop of one subscriber, which fetches deliveries, runs their handlers and settles them. A source needs
-to steer it. In a rebalance, for example, it pauses the workers and takes deliveries back. `PumpController` is a facade
-for that, which mostly forwards to the pump's parts.
-
-- `Solo` lets a message that may have crashed the process run alone, by pausing the app's other pumps.
-- A *template* is a subscriber with many subscriptions, whose pumps share a *quota* of workers.
-- A *held* delivery waits in the process for a retry or a limit, or behind a delivery that does.
+A source needs to steer its pump. In a rebalance, for example, it pauses the workers and takes deliveries back.
+`PumpController` is a facade for that, which mostly forwards to the pump's parts. The other pumps of the app pause it
+for a run of `Solo`, or share a template's quota of workers with it.
 """
 
 from __future__ import annotations

@@ -3,14 +3,6 @@
 Health reports this state, for example "busy" with the reason "all workers are busy (4)". `streamfw.observe.diagnosis`
 describes the states. Each check below returns a `Diagnosis`, or None if it does not apply, and the first that applies
 wins. The third argument of `Diagnosis` is `ok`. False there makes health fail.
-
-- A *pump* is the loop of one subscriber, which fetches deliveries, runs their handlers and settles them.
-- A *trouble* is an error of an activity that is being retried, such as fetching.
-- A *held* message waits in the process for a retry or a limit, or behind a message of its key that does. `Lanes` keeps
-  these messages.
-- A *streak* is a series of failures without a success.
-- In a *solo* run, a message that may have crashed the process runs alone, so that another crash can be blamed on it.
-- A *template* is a subscriber with many subscriptions, which share a quota of workers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The phase of a pump, which all its parts read. A *pump* is the loop of one subscriber.
+"""The phase of a pump, which all its parts read.
 
 The phases usually follow in this order: "starting" until the pump's tasks run, "live", "draining" during a graceful
 stop, and "stopped". An error that ends the pump sets "stopped" at once. The drain then still follows.

@@ -1,4 +1,4 @@
-"""Creates the central parts of a *pump*, the loop of one subscriber, and connects them.
+"""Creates the central parts of a pump, and connects them.
 
 A message moves through them in this order:
 

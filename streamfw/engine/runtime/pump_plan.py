@@ -1,8 +1,7 @@
 """The settings of a pump, and its counters.
 
-A *pump* is the loop of one subscriber, which fetches deliveries, runs their handlers and settles them. When an app is
-built, it makes a `PumpPlan` for each subscription from the subscriber's options and the broker's capabilities. All
-parts of the pump read that plan.
+When an app is built, it makes a `PumpPlan` for each subscription from the subscriber's options and the broker's
+capabilities. All parts of the pump read that plan.
 """
 
 from __future__ import annotations

@@ -7,16 +7,16 @@ The queue is in one of three states:
   and needs no check for a pause. Only ``pause(but=)`` leaves some messages ready.
 - Closed, after `close`: the messages are discarded, and a worker returns when it finds none.
 
-A *lane* is the fetched deliveries of one key or partition, which run one after another. A worker takes a message
-together with its lane. The later messages are *parked* in that lane; see `Lanes`. A *reserved* message is one that a
-worker has set aside to start next. Parked and reserved messages have not started, so a pause takes them back.
+A worker takes a message together with its lane. The later messages are parked in that lane; see `Lanes`. A *reserved*
+message is one that a worker has set aside to start next. Parked and reserved messages have not started, so a pause
+takes them back.
 
 Each arrival of messages wakes only one idle worker, the *spare* one. The spare worker runs only when the previous
 worker suspends or has no more messages, and then it wakes the next. So handlers that never suspend cost one wake per
 fetch, not one per worker.
 
-A *template* is a subscriber with many subscriptions, which share one *quota* of workers. Their workers take a message
-only when it is their subscription's turn.
+The subscriptions of a template share one quota of workers. Their workers take a message only when it is their
+subscription's turn.
 """
 
 from __future__ import annotations

@@ -8,8 +8,7 @@ r2, n1, n2, the next due retry is inserted between r2 and n1.
 Slow messages that fail again and again could keep the queue filled for ever. So when a message of the queue fails while
 others wait there, one message of the backlog is admitted to the queue. If none is ready, one is fetched.
 
-A *lane* is the fetched deliveries of one key, which run in order. Only the first message of a lane joins the queue, so
-no message passes an earlier one of its lane.
+Only the first message of a lane joins the queue, so no message passes an earlier one of its lane.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Tells the source the outcomes of finished deliveries, in groups. We call that *settling* them.
+"""Settles finished deliveries in groups.
 
-It is the last step of a *pump*, the loop of one subscriber. Workers append their outcomes to one list. One task settles
-the whole list in one round trip, while the next group gathers.
+It is the last step of a pump. Workers append their outcomes to one list. One task settles the whole list in one round
+trip, while the next group gathers.
 
 When is a group sent? If a worker is idle, at once. While all workers are busy, a small group *lingers*: it waits eight
 times as long as the last settlement took (at most 20 ms). Otherwise one worker with a handler of 100 us would cause a

@@ -1,9 +1,8 @@
 """Checks, just before a worker starts a message, that this process still owns the message and that it is due.
 
-- This process owns a message by a *claim*, such as a lease. The source declares for how long its claims are certainly
-  valid (`PumpControl.claims_valid_for`). After that time, it must check them before a message starts. It then marks the
-  deliveries whose claims have ended as *lost*.
-- A *postponed* message was fetched before the delay of its retry was over; see `PostponedDeliveries`.
+- The source declares for how long its claims are certainly valid (`PumpControl.claims_valid_for`). After that time, it
+  must check them before a message starts. It then marks the deliveries whose claims have ended as lost.
+- A postponed message may not be due yet; see `PostponedDeliveries`.
 
 Both cases are rare. So a worker only compares its clock with `skip_until`, and calls `may_start` after that time.
 Middleware and other steps may wait between that check and the handler. `lease_check` then asks once more, by

@@ -1,8 +1,7 @@
 """A circuit breaker that gives all messages back to the broker if this process can start none of them.
 
 That happens, for example, when the process gets no connection for the handlers' transactions. It would then keep its
-messages, although other processes could handle them. Each *pump*, the loop of one subscriber, has a breaker with these
-states:
+messages, although other processes could handle them. Each pump has a breaker with these states:
 
 - Closed: the pump works as usual. After `TRIP_AFTER_SECONDS` in which handlers fail to start, the breaker *trips*: the
   waiting messages are released without counting an attempt.

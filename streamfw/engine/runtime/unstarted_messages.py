@@ -2,9 +2,6 @@
 
 These messages are part of the backlog, although the broker has handed them out. They are collected only when an
 observer requests the figures, so they add no work per message.
-
-A *pump* is the loop of one subscriber. A *relay* is the subscriber that forwards the rows of an outbox to a broker. An
-*own table* is a table of the user's that a subscriber reads as a queue.
 """
 
 from __future__ import annotations

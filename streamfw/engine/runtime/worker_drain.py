@@ -1,4 +1,4 @@
-"""Ends the running handlers of a subscriber in a *drain*, which is a graceful stop.
+"""Ends the running handlers of a subscriber in a drain.
 
 `Pump.drain` closes the `ReadyQueue`, so that no further message starts, and then calls `WorkerDrain.stop`. A running
 handler meets these steps:

@@ -1,7 +1,6 @@
 """Keeps the workers of a pump from starting messages, and takes waiting deliveries away from them.
 
-A *pump* is the loop of one subscriber. Its workers may be paused for three reasons, and continue only when none is
-left:
+The workers may be paused for three reasons, and continue only when none is left:
 
 - The source pauses them (`PumpControl.hold`) while deliveries move to another process, as in a Kafka rebalance.
 - `Solo` pauses them while another subscriber handles a message that may have crashed the process. That message runs
@@ -11,8 +10,7 @@ left:
 Running handlers continue during a pause. The other messages lie in `ReadyQueue.paused_buffer`, which workers do not
 read.
 
-A *lane* is the fetched deliveries of one key, which run in order. A delivery is *lost* if this process's claim on it
-has ended. It is *before its handler* while its call is still in middleware, or waits for a limit, a transaction or a
+A delivery is *before its handler* while its call is still in middleware, or waits for a limit, a transaction or a
 thread.
 """
 

@@ -1,16 +1,13 @@
 """The workers of one subscriber: the tasks that take fetched messages and call the subscriber's handler.
 
-They are the middle part of a *pump*, the subscriber's loop. A worker repeats five steps in `WorkerPool._work_messages`:
-take a message, check it, call the handler, decide the outcome, and pass that outcome on to be settled. The other jobs
-around the workers have their own owners:
+They are the middle part of a pump. A worker repeats five steps in `WorkerPool._work_messages`: take a message, check
+it, call the handler, decide the outcome, and pass that outcome on to be settled. The other jobs around the workers have
+their own owners:
 
 - `ReadyQueue` has the messages that wait for a worker, and wakes idle workers.
 - `StartChecks` knows whether a message is still ours, and whether it is due.
 - `HandlerTimeouts` cancels overdue handlers, and `WorkerDrain` cancels handlers at a stop.
 - `TimeSlices` lets the event loop iterate between handlers that never suspend.
-
-A *lane* is the fetched deliveries of one key or partition, which run one after another. A message is *lost* if this
-process's claim on it has ended.
 
 A fixed number of tasks await the handler directly, so a handler that never suspends runs without a task switch. If a
 handler suspends, its worker does too, and the next worker continues.

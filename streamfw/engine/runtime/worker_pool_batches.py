@@ -5,12 +5,12 @@ more. It decodes each message and calls the handler once. A message that has exp
 batch, and gets an outcome of its own. Three rules limit what a batch contains:
 
 - All its messages have the same *bundle*, which is a partition of a log. Messages of other bundles stay ready.
-- A *lane* is the fetched deliveries of one key, which run in order. A batch takes the lanes of all its messages, and
-  may contain several messages of one lane. A message whose lane another worker has is *parked* in that lane.
+- A batch takes the lanes of all its messages, and may contain several messages of one lane. A message whose lane
+  another worker has is parked in that lane.
 - A message in `Policy.suspects` runs in a batch of its own, so that a failure can be blamed on it.
 
 `streamfw.outcome` decides what becomes of each message. Its decision for one message is an `Ending`, and the list of
-them is a `Verdict`. A *template* is a subscriber with many subscriptions, which share a quota of workers.
+them is a `Verdict`.
 """
 
 from __future__ import annotations

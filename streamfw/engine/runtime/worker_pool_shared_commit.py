@@ -1,7 +1,7 @@
 """Workers for `commit=SharedCommit(..)`: the handlers of several single messages share one transaction and one commit.
 
 A worker takes a *group* of ready messages, calls their handlers one after another in one transaction, and commits. It
-also takes their *lanes*, so that no other worker runs a later message of their keys. It never waits for more messages.
+also takes their lanes, so that no other worker runs a later message of their keys. It never waits for more messages.
 When the group's time (`within`) is up, the worker commits early and requeues the rest.
 
 A group has only one outcome: all acknowledged. Anything else rolls the group back and uses no attempt, because the

@@ -3,8 +3,8 @@
 Parent and child talk over a socket. Each message is pickled, and sent as a *frame*: with its length first. The protocol
 is:
 
-- The parent sends a `Setup`. The child imports its handlers, which are called *targets*. It answers None if it is
-  ready, or `(where, text)` of an error.
+- The parent sends a `Setup`. The child imports its targets. It answers None if it is ready, or `(where, text)` of an
+  error.
 - The parent sends one job at a time: `(index of the target, args, kwargs, call)`. `call` names the subscriber and the
   messages for log records, and becomes `handler_process.CURRENT_CALL`.
 - The child answers `(True, result)` or `(False, exception)`.

@@ -1,5 +1,5 @@
 """The child processes that run an app's handlers with `run_in="process"`, from the parent's side. The module `child` is
-the other side, and describes the protocol. A *target* is such a handler, and a *job* is one call of it.
+the other side, and describes the protocol. A *job* is one call of a target.
 
 Theory of operation
     A fixed number of children starts with the app. They are new interpreters, not forks, because a fork copies threads,
