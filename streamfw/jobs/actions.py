@@ -1,7 +1,6 @@
 """Cancels and retries the jobs that an operator has selected in the dashboard or in Django's admin.
 
-A *job* is a message whose state is kept as a record in a store. Its *key* is its id in that store. A `Ledger` reads and
-cancels the records. There are three actions:
+A job's key is its id in the store. A `Ledger` reads and cancels the records. There are three actions:
 
 - `cancel_jobs` cancels jobs that have not ended.
 - `requeue_jobs` retries jobs that have failed for good, by putting their dead letters back into the queue.

@@ -1,8 +1,5 @@
 """`Jobs`, the component that a program declares to keep records of its jobs, and through which it queries them.
 
-A *job* is a message whose state (waiting, running, done, ...) is kept as a record in a database, the *store*. A *set*
-is a group of jobs, its *members*. When all members have ended, one *final message* is published.
-
 `Jobs` only holds and validates the options. Each build of an app creates a `JobMonitor`, called the *keeper* here,
 which writes the records. The methods of `Jobs` find the keeper of the running app and delegate to it, or to its
 `Ledger`, which reads and cancels records.

@@ -1,11 +1,7 @@
 """Selects the jobs for a list or a count, either by the name of their messages or by the name of a Django task.
 
-A store has one *record* for each job. A running handler also writes a *report*, a second row of the same table, and
-only a report has the state ``running``. A *position* is a row's pair of creation time and key, by which lists are
-sorted and paged.
-
 Many Django tasks share one message name. The name of the task is at the start of the message's body, which the record
-stores as its *input*. The store has an index on that start, sorted by task, state and time. So a list of all states of
+stores as its input. The store has an index on that start, sorted by task, state and time. So a list of all states of
 one task merges one short range per state.
 
 A report has no input, and so is not in that index. For ``running``, the reports of all tasks are therefore read, and

@@ -1,4 +1,4 @@
-"""Adds the job record for a run of a schedule (a *firing*) that was triggered by hand with `App.fire`.
+"""Adds the job record for a firing that was triggered by hand with `App.fire`.
 
 With the record, the caller can follow the firing like any other job. The app need not be running.
 """

@@ -1,14 +1,13 @@
 """The history of a job's attempts, which is kept if a subclass of `Jobs` sets ``detailed = True``.
 
-The history is a JSON list of `Run` objects, one per attempt, in the column `history` of the job's record. A *round* is
-a series of attempts, counted from 1. A requeue of the job's dead letter starts the next round.
+The history is a JSON list of `Run` objects, one per attempt, in the column `history` of the job's record.
 
 `runs_of` assembles the attempts from three sources:
 
 - The record has each attempt whose outcome was stored. The attempt is added by the same write as the outcome, so it
   costs no extra statement.
-- The *report*, a second row that is written for a handler that runs long enough, has the running attempt. If the
-  process is killed, the attempt remains there, and counts as *lost*.
+- The report, which is written for a handler that runs long enough, has the running attempt. If the process is killed,
+  the attempt remains there, and counts as *lost*.
 - A process that is killed before it writes a report leaves only a gap in the numbers of `Message.attempt`. The gap is
   filled with lost attempts without a worker. This also counts messages that the process had fetched but not yet
   started.

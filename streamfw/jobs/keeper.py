@@ -1,8 +1,6 @@
 """Writes the job records of a running app in batches, and monitors the handlers that run jobs.
 
-A *job* is a message whose state is kept as a *record* in a database, the *store*. A *set* is a group of jobs, its
-*members*. When all members have ended, the set's *final message* is published. An app has one `JobMonitor`, and each
-subscriber's `JobRecorder` tells it when a handler starts and ends.
+An app has one `JobMonitor`, and each subscriber's `JobRecorder` tells it when a handler starts and ends.
 
 Theory of operation
 
@@ -11,9 +9,8 @@ settled. A quick job costs no other write.
 
 A timer fires every `TICK_SECONDS` seconds, also during a graceful stop. Each such *tick* does three things:
 
-- It writes a *report* for each handler that still runs. A report is a second row, which says "running" and expires
-  unless it is renewed. So a killed process leaves no job running. And because the row is separate, the write never
-  touches a row of the handler's transaction.
+- It writes a report for each handler that still runs. A report expires unless it is renewed. So a killed process leaves
+  no job running. And because a report is a separate row, the write never touches a row of the handler's transaction.
 - It reads the records of the running handlers, and cancels each handler whose job has been cancelled.
 - Every few seconds it starts a *sweep*, which sends overdue final messages and deletes old records.
 """
@@ -392,7 +389,7 @@ class JobMonitor(Component):
     async def _prune(self) -> None:
         """Delete all expired records.
 
-        Before that, if it is due, *release* the sets whose final message has ended, which lets their records expire.
+        Before that, if it is due, release the sets whose final message has ended, which lets their records expire.
         """
         if self.ledger.records.seals and (now := asyncio.get_running_loop().time()) >= self._release_at:
             await release_ended(self.ledger.records)

@@ -1,11 +1,9 @@
 """Finds, awaits and cancels jobs in a store, without an app.
 
-A *job* is a message whose state is kept as a record in the store. That record never says "running". Instead, a worker
-writes a second row, the `Report`, and renews it while the handler runs. `job_of` combines the two rows into the `Job`
-that a user sees.
+A worker writes the `Report` of a job, and renews it while the handler runs. `job_of` combines the record and the report
+into the `Job` that a user sees.
 
-A *set* is a group of jobs, its *members*. When all members have ended, the set's *final message* is published, which is
-a job too. The set is then *sealed*: its own record says ``done``, and users see the state of the final message instead.
+The record of a sealed set says ``done``, and users see the state of the final message instead.
 """
 
 from __future__ import annotations

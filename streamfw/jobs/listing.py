@@ -1,11 +1,11 @@
 """Lists jobs page by page, as the command line and the dashboard show them.
 
-Paging uses keyset pagination. A store has an index for each filter, sorted by *position*: the pair of creation time and
-key. A cursor is such a position.
+Paging uses keyset pagination. A store has an index for each filter, sorted by the pair of creation time and key. A
+*cursor* is such a pair.
 
-The state in the index is not always the state that a user sees. A job's record never says "running". A second row, the
-*report* of its handler, says that. So a page reads *candidates* from an index, combines each with its other row as
-`Ledger.get` does, and keeps those that are in the wanted state. The candidates for ``running`` are the reports.
+The state in the index is not always the state that a user sees. Only a report says "running". So a page reads
+*candidates* from an index, combines each with its other row as `Ledger.get` does, and keeps those that are in the
+wanted state. The candidates for ``running`` are the reports.
 """
 
 from __future__ import annotations

@@ -1,9 +1,5 @@
 """Looks up one job with its result, history and members, as the command line and the dashboard show it.
 
-A *job* is a message whose state is kept as a record in a store. A *set* is a group of jobs, its *members*, and its
-*final message* is published when all of them have ended. A job has *details* if its record also keeps the message's
-body (the *input*) and the history of attempts. A *firing* is one run of a schedule.
-
 `look_up_job` gathers everything into a `JobView`, whose methods format it as text.
 """
 

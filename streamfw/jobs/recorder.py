@@ -1,8 +1,7 @@
 """Keeps the job records of one subscriber: reads them before the handler runs, and records how each message ends.
 
-A *job* is a message whose state is kept as a *record* in a database, the *store*. Brokers deliver at least once, and a
-job can be cancelled while its message waits. So the record decides whether the handler runs at all. A message passes
-these steps:
+Brokers deliver at least once, and a job can be cancelled while its message waits. So the record decides whether the
+handler runs at all. A message passes these steps:
 
 - Before the handler, `_admit` reads the record. If the job has already ended, the message gets the same outcome again,
   and the handler is not called.
@@ -15,13 +14,12 @@ To save queries, one read fetches the records for all waiting workers and for th
 stays valid for `Records.read_ahead` seconds. A cancellation returns only after that time, so no handler starts after
 it.
 
-A job starts a new *round* when its dead letter is requeued. The dead letter carries the number of that round in a
-header, which distinguishes a requeued message from a repeated delivery. A *copy* is a second delivery of a job that
-this process is still handling.
+A job's dead letter carries the number of the next round in a header, which distinguishes a requeued message from a
+repeated delivery. A *copy* is a second delivery of a job that this process is still handling.
 
-Normally the publisher creates the record. The run of a schedule (a *firing*), a request, a forwarded message, and a
-message from a program without `Jobs` get their record only here. If a user's own table serves as the queue, a job that
-has failed for the last time runs once more if its process is killed before the row is marked as dead.
+Normally the publisher creates the record. A firing, a request, a forwarded message, and a message from a program
+without `Jobs` get their record only here. If a user's own table serves as the queue, a job that has failed for the last
+time runs once more if its process is killed before the row is marked as dead.
 """
 
 from __future__ import annotations
@@ -130,8 +128,7 @@ class JobRecorder:
 
     - `before_limits` and `around` wrap the handler's call, outside and inside of the subscriber's limits.
     - `keep_result` and `store_success` are middleware.
-    - `record` and `store` implement `OutcomeRecorder` for the *pump*, the subscriber's loop that fetches and settles
-      messages.
+    - `record` and `store` implement `OutcomeRecorder` for the pump.
 
     The arguments:
 

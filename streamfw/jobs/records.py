@@ -1,10 +1,8 @@
 """The four types of records in a store of jobs: a job, the report of its handler, a set, and the unique key of a set.
 
-A store keeps all of them in one table, and returns each as a plain `Record`. `among` picks one type out of a read. A
-*set* is a group of jobs, its *members*. When all of them have ended, its *final message* is published.
+A store keeps all of them in one table, and returns each as a plain `Record`. `among` picks one type out of a read.
 
-A record's `tag` groups it with others, and its `keep` is the number of seconds until it may be deleted. A job's *round*
-rises each time its dead letter is requeued. A set is *sealed* when its final message is published.
+A record's `tag` groups it with others, and its `keep` is the number of seconds until it may be deleted.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 The job can then be cancelled while it waits. The command line, the dashboard and Django's admin wrap their dead letters
 with `with_job_reopening`.
 
-A job's record counts *rounds*: a requeue starts the next one. The dead letter of a job has the header `ROUND_HEADER`,
-which names that next round. Only a dead row of a user's own table has no place for that header.
+The dead letter of a job has the header `ROUND_HEADER`, which names the round that a requeue starts. Only a dead row of
+a user's own table has no place for that header.
 """
 
 from __future__ import annotations

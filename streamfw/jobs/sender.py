@@ -1,9 +1,8 @@
 """Adds the records of jobs when their messages are published, and cancels the jobs whose messages are replaced or
 removed.
 
-A *job* is a message whose state is kept as a *record* in a database, the *store*. The engine's `JobRecordingPath` calls
-`JobSender` for every name that is listed in `Jobs`. A `JobPath` is the route to one broker. A `unit` (of work) is a
-transaction, and ``using=`` is the publish option by which a caller passes its own.
+The engine's `JobRecordingPath` calls `JobSender` for every name that is listed in `Jobs`. A `JobPath` is the route to
+one broker. A `unit` (of work) is a transaction, and ``using=`` is the publish option by which a caller passes its own.
 
 A record is added after the broker has accepted its message, or in the same transaction. So a publisher that dies leaves
 no record without a message. If the handler is faster than the publisher, the handler's own write creates the record.
@@ -16,7 +15,7 @@ decides what happens to the records:
 - ``"kept"``: the broker has discarded the new message. If the waiting message belongs to a cancelled job, it would
   never run, so the new message is sent again to replace it.
 
-With an outbox, that answer comes only later, when the *relay* forwards the message from the store to the broker. See
+With an outbox, that answer comes only later, when the relay forwards the message from the store to the broker. See
 `after_forward`.
 """
 

@@ -1,16 +1,15 @@
 """Keeps the records of a set of jobs from expiring until its final message has ended.
 
-A *set* is the jobs of one `Jobs.publish_all`, its *members*. When all have ended, one *final message* is published. Its
-handler may read the members' results, even after a long backlog or after a requeue of its dead letter. So the records
-are *held*, which means that they have no expiry, and go through these steps:
+The handler of a final message may read the members' results, even after a long backlog or after a requeue of its dead
+letter. So the records are retained, and go through these steps:
 
-- The transaction that publishes the final message *seals* the set. The members stay held. The record of the final
-  message is held too, and gets the tag `FINALS_TAG`.
+- When the set is sealed, the members stay retained. The record of the final message is retained too, and gets the tag
+  `FINALS_TAG`.
 - A periodic scan of that tag (`release_ended`) *releases* each set whose final message has ended and is no dead letter.
   Its records then expire `keep` seconds after that end, so the scan need not hurry.
 - If the final message is a dead letter, the set is released when an operator purges it (`release_purged`).
 
-The set's own record is not held, but has a very long `keep`. In the stored format, that means that the set is
+The set's own record is not retained, but has a very long `keep`. In the stored format, that means that the set is
 closed.
 """
 
@@ -70,7 +69,7 @@ async def release_removed(records: Records, purged: Set[tuple[str, str | None]])
 
 
 async def _read_held_sets(records: Records, keys: list[str]) -> list[tuple[JobRecord, SetRecord]]:
-    """Return the record of each final message in `keys` that is still held, together with the record of its set."""
+    """Return the record of each final message in `keys` that is still retained, together with the record of its set."""
     rows = await records.read([*keys, *(key.removesuffix(FINAL_SUFFIX) for key in keys)])
     finals = JobRecord.among(rows)
     sets = SetRecord.among(rows)

@@ -1,16 +1,16 @@
-"""Publishes sets of jobs, and the *final message* that follows a set once all its jobs have ended.
+"""Publishes sets of jobs, and the final message that follows a set once all its jobs have ended.
 
-This is fan-out and fan-in: `Jobs.publish_all` publishes, say, one job per page (the set's *members*), and the final
-message starts the handler that joins the pages. The state of each job is a *record* in a database, the *store*.
+This is fan-out and fan-in: `Jobs.publish_all` publishes, say, one job per page (the set's members), and the final
+message starts the handler that joins the pages.
 
 One transaction of the store writes the record of the set, the records of its members, and their messages. Each member's
 record has the set's key as its `tag`. A set is complete when no member is open. There is no counter, so a repeated
 delivery changes nothing.
 
 After a member's end is committed, its process checks whether the set is complete. So the process of the last member
-always sees the complete set, and handlers never lock the set. One transaction then *seals* the set, which marks it as
-finished, and publishes its final message. Only one process can succeed in that. If a process dies before its check, the
-periodic `sweep` of another process finds the set. See `release_ended` for when the records expire.
+always sees the complete set, and handlers never lock the set. One transaction then seals the set and publishes its
+final message. Only one process can succeed in that. If a process dies before its check, the periodic `sweep` of another
+process finds the set. See `release_ended` for when the records expire.
 
 No id is used twice, because records, an inbox's marks of handled messages, and dead letters can outlast their set. So a
 `unique_key` is not the id, but one more record. That record has the set's key as its tag, and so is removed with the

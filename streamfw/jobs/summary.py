@@ -5,8 +5,8 @@ and a store with a million jobs is read no more than one with a thousand. It rea
 remaining budget evenly among the states that may have more jobs. So a state with few jobs is counted exactly. A state
 with many gets a lower bound, which is shown as, say, ``400+``.
 
-A running job has two rows in the store: the job's record, and a *report* in which its handler says that it is running.
-The count may find both rows, under different states. It counts such a job once, in the state that `Ledger.get` shows.
+A running job has two rows in the store: its record and its report. The count may find both rows, under different
+states. It counts such a job once, in the state that `Ledger.get` shows.
 """
 
 from __future__ import annotations

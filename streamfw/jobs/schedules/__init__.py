@@ -1,4 +1,7 @@
-"""Periodic work: `every` and `cron` mark functions that run at certain times, once over all processes."""
+"""Periodic work: `every` and `cron` mark functions that run at certain times, once over all processes.
+
+A *firing* is one run of such a function.
+"""
 
 from __future__ import annotations
 

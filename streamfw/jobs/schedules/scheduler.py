@@ -1,4 +1,4 @@
-"""Publishes the firings of an app's schedules. A *firing* is one run of a function with `@every` or `@cron`.
+"""Publishes the firings of an app's schedules.
 
 A schedule is a queue with one subscriber, and a firing is a message in it. The broker stores when the schedule fired
 last (`ScheduleStore.fired`). Every process of the app waits for the next due time. Then it calls `ScheduleStore.fire`,
