@@ -1,4 +1,7 @@
-"""The application: its declaration, one run of it, and the process around that."""
+"""The application: its declaration, one run of it, and the process around that.
+
+A *late broker* was unreachable at the start of a run, which has gone on without it.
+"""
 
 from .application import App, AppHealth
 

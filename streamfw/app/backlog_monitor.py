@@ -2,9 +2,8 @@
 
 A backlog is the messages that still wait in the broker. A measurement has two purposes:
 - It supplies the gauges ``waiting``, ``delayed`` and ``oldest_seconds`` for the app's metrics.
-- It corrects `pump.known_retries`. A *pump* is the loop of one subscriber, which fetches messages and runs their
-  handlers. It remembers the retries that wait, so that the subscriber's reported state can name them. That list goes
-  stale if an operator removes a retry, or another process takes it.
+- It corrects `pump.known_retries`. A pump remembers the retries that wait, so that the subscriber's reported state can
+  name them. That list goes stale if an operator removes a retry, or another process takes it.
 
 Counting loads the server, so it happens only on demand. `App.metrics` and `App.snapshot` record each read here. That
 starts one background task per broker, which measures, sleeps and repeats until the values have had no reader for a

@@ -1,8 +1,7 @@
 """Collects the declarations of the handlers and routers that an app was given, and runs the builder on them.
 
-`App.build` calls `build_app`. A *declaration* is what `@subscriber` has recorded on a function, and such a function is
-*marked*. A *mistake* is an error in the code or the configuration. The builder collects all mistakes and raises them
-together.
+`App.build` calls `build_app`. A function is *marked* if `@subscriber` has recorded a declaration on it. The builder
+collects all mistakes and raises them together.
 
 Most of this module explains wrong positional arguments, such as ``App("postgres://..")`` or ``App(ship())``, and says
 what to write instead.

@@ -1,6 +1,5 @@
 """The connections of one run of an app, and what exists once per connection.
 
-- A *late broker* was unreachable at the start, which has gone on without it. `LateBrokers` keeps trying to connect.
 - A *hub* distributes a broker's broadcasts to the subscribers and listeners in this process.
 - A *reply inbox* receives the replies to `App.request`.
 """

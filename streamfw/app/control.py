@@ -3,9 +3,9 @@
 A subscriber's source can be closed for three reasons:
 - `paused_here`: `App.pause` has paused it in this process.
 - `paused_everywhere`: its group has a *stored pause*, from ``streamfw pause``. `pause_follower` applies those.
-- It is *set aside*: it belongs to a *relay*, which forwards the messages of an outbox and cannot reach its broker.
+- It is set aside, because it belongs to a relay that cannot reach its broker.
 
-A *model* is the subscriber that stands for a template. It never runs, but new subscriptions inherit its pause.
+New subscriptions of a template inherit the pause of its model.
 """
 
 from __future__ import annotations

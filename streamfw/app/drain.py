@@ -1,7 +1,7 @@
 """Drains a subscriber: stops it gracefully, so that running handlers can finish until a deadline.
 
 `Pumps` calls `drain` when the app stops or a subscriber is paused. For an ordinary subscriber, that only drains its
-*pump*, the loop that fetches its messages and runs its handler.
+pump.
 
 The rest of this module is for dead-letter handlers. ``@subscriber("orders", on_dead_letter=refund)`` makes `refund` a
 second subscriber, which gets the dead letters of the first. The first is called its *origin*. The origin can still

@@ -1,8 +1,7 @@
 """Lets an app without handlers, such as that of a web process, open fewer sessions on its databases.
 
 A service may have many such processes, and database sessions are costly. `Connections` calls this module for each new
-connection. A *relay* is the internal subscriber that forwards the messages of an outbox, and it does not count as a
-handler.
+connection. A relay does not count as a handler.
 """
 
 from __future__ import annotations

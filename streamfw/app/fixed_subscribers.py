@@ -1,6 +1,6 @@
 """Starts the *fixed* subscribers of an app: those that do not come from a template.
 
-The start has the same four steps for the brokers that are connected when the app starts, and for a *late broker*, which
+The start has the same four steps for the brokers that are connected when the app starts, and for a late broker, which
 connects afterwards:
 1. Tell each connection which subscriptions to expect.
 2. Read the pauses that ``streamfw pause`` has stored.

@@ -1,8 +1,8 @@
 """Sends prepared (already encoded) messages to their broker, for `App.forward` and the outbox.
 
 Usually all messages go to the one broker that the caller names. The exception is a message whose name belongs to a
-user's table that is read as a queue and lives in the app's *store* (its database for transactions). That message goes
-to the store instead. `Built.tables.moved` has those names.
+user's table that is read as a queue and lives in the app's store. That message goes to the store instead.
+`Built.tables.moved` has those names.
 """
 
 from __future__ import annotations

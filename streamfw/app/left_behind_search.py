@@ -1,4 +1,4 @@
-"""Warns after the start of an app about groups that are *left behind*: they still have messages, but no subscriber.
+"""Warns after the start of an app about groups whose messages are left behind.
 
 That happens when a deploy renames an app or a group, or removes a subscriber. `administration.left_behind` has the
 rules that recognise such a group. This module only schedules the scans. `AppRun` calls `LeftBehindSearch.start` for

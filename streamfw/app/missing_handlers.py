@@ -1,8 +1,8 @@
 """Finds handlers that would silently never run, because they have `@subscriber` but were not given to any `App`.
 
-The decorator *marks* a function, and adds it to the global `MARKED`. At the start, `App.likely_mistakes` has this
-module compare `MARKED` with the handlers of all apps in the process. Handlers are compared by a *key* of name, file and
-line, because a module that is imported twice has two copies of each handler.
+The decorator adds each function to the global `MARKED`. At the start, `App.likely_mistakes` has this module compare
+`MARKED` with the handlers of all apps in the process. Handlers are compared by a *key* of name, file and line, because
+a module that is imported twice has two copies of each handler.
 
 A missing handler normally gets a warning. It is logged only at level INFO if it may belong to another app. That is so
 if the app's module neither defines nor imports the handler, or if a factory function in that module gives the handler

@@ -3,8 +3,7 @@
 Such a pause is a row in a database (see `pausing`), and applies to all processes of a consumer group. `PausePoller`
 polls for the rows, and `PauseFollower` acts on each result.
 
-A *pump* is the loop that fetches a subscriber's messages from its *source* and runs its handler. A subscriber passes
-through these states:
+A subscriber passes through these states:
 1. Running: its pump is in `Pumps.open`.
 2. Pausing: `paused_everywhere` is set. The pump starts no new handler, but the running handlers go on.
 3. Paused: the last handler has ended, the source is closed, and the pump has left `Pumps.open`.

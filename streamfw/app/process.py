@@ -10,9 +10,8 @@ supervisor handles SIGHUP.
 The app also drains by itself: when a task is stuck (see `StuckTaskMonitor`), and if it is to end when its queues are
 empty.
 
-To *drain* is to stop gracefully: running handlers may finish, and no new ones start. The *supervisor* is the parent
-process of ``streamfw run --workers``. The class `Supervisor` is something else: it owns asyncio tasks. `ExitDeadline`
-ends the process by force if the drain hangs.
+The *supervisor* is the parent process of ``streamfw run --workers``. The class `Supervisor` is something else: it owns
+asyncio tasks. `ExitDeadline` ends the process by force if the drain hangs.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Opens, closes and reopens the subscribers of one run of an app.
 
-A *source* is a broker's object from which one subscriber gets its messages. A *pump* is the loop of one subscriber,
-which fetches from the source, runs the handler and settles the messages. A pump runs only once. So a pause drains it,
-and a resume creates a new one. `BuiltSubscriber.earlier` keeps the counters of the former pumps.
+A pump runs only once. So a pause drains it, and a resume creates a new one. `BuiltSubscriber.earlier` keeps the
+counters of the former pumps.
 
 The current pump of a subscriber is in one of three states:
 

@@ -1,7 +1,6 @@
 """The two log lines that report the start and the end of a run.
 
-A *relay* is the component that forwards the messages of an outbox. Its subscribers are marked `internal`, and both
-lines count them apart from the user's subscribers.
+A relay's subscribers are marked `internal`, and both lines count them apart from the user's subscribers.
 """
 
 from __future__ import annotations

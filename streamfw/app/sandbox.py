@@ -4,8 +4,8 @@
 
 Code under test may publish through any `App` object, for example one that a Django view has imported. Such a publish
 must not reach a real broker. So an `App` calls `current_sandbox` when it is built, when it starts and when it
-publishes, and lets the sandbox redirect it. A *test app* (`TestApp`, `SyncTestApp`) runs an app for a test, with
-replacements for its brokers. That app has a `Harness`, and the sandbox leaves it alone.
+publishes, and lets the sandbox redirect it. The app that a test app (`TestApp`, `SyncTestApp`) runs has a `Harness`
+with replacements for its brokers, and the sandbox leaves it alone.
 
 While a test app runs under Django's tests, the publishes of every app go to the test app's brokers. A message goes to
 the broker that replaces the same database or server, or else to the broker with the same name. A test app replaces only

@@ -4,12 +4,9 @@
 structs. These functions may run in any thread while the event loop changes the state, so they copy a collection before
 they iterate over it.
 
-Most values of a subscriber come from its *pump*, the loop that fetches its messages and runs its handler. A *diagnosis*
-is the subscriber's state, such as "idle", "paused" or "away" (its broker is unreachable), with a reason for people.
-
-A *template* is a name with placeholders, which has one subscriber for each `App.subscribe`. For the metrics,
-`with_template_totals` adds those subscribers up, so that values from users never become labels. A *model* is the
-subscriber that stands for a template. It never runs, and keeps the counters of the subscriptions that have ended.
+Most values of a subscriber come from its pump. A template has one subscriber for each `App.subscribe`. For the metrics,
+`with_template_totals` adds those subscribers up, so that values from users never become labels. The template's model
+keeps the counters of the subscriptions that have ended.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ Theory of operation
     A subscriber is *stalled* if it is allowed to start a due message, has an idle worker, and yet starts nothing for
     ``stall_timeout``. One task per app checks all subscribers `CHECKS_PER_TIMEOUT` times per timeout. The task reads
     what the workers record anyway, so it adds no cost per message. It queries the due messages only if nothing has
-    started or ended since the last check. These are either in the subscriber's *pump* (its loop, which fetches, handles
-    and settles), or `Source.due_messages` finds them without using `fetch`.
+    started or ended since the last check. These are either in the subscriber's pump, or `Source.due_messages` finds
+    them without using `fetch`.
 
     A health probe restarts a stalled process, so any doubt resets the measurement. An error or a late response is such
     a doubt. So are due messages that differ from those of the last check, because then some process is taking them. The

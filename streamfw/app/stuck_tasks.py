@@ -1,8 +1,8 @@
 """Enforces the timeouts of Django's tasks (`django.tasks`) that run in threads, if necessary by ending the process.
 
 Python cannot kill a thread. For an ordinary handler, the app simply waits for the thread. But a task's timeout must
-take effect. `streamfw.app.process` runs a `StuckTaskMonitor` for that. A *worker* is the asyncio task that waits for
-the thread, and then settles the message. A *drain* is the app's graceful stop.
+take effect. `streamfw.app.process` runs a `StuckTaskMonitor` for that. A worker waits for the thread, and then settles
+the message.
 
 The steps for a task that has timed out:
 1. If it still runs `INTERRUPT_GRACE_SECONDS` after its timeout, it is interrupted (see `TASK_CALLS`).

@@ -1,7 +1,7 @@
 """The subscriptions of templates, which come and go while an app runs.
 
-A *template* is a name with placeholders, such as ``orders.{tenant}``. ``await app.subscribe(handler, tenant="a")``
-fills them in, and returns a `Subscribed`. `TemplateSubscriptions` keeps all of them for one run of the app.
+``await app.subscribe(handler, tenant="a")`` fills in the placeholders of a template such as ``orders.{tenant}``, and
+returns a `Subscribed`. `TemplateSubscriptions` keeps all of them for one run of the app.
 
 A subscription passes through these states:
 1. Created: nothing has happened until it is awaited or entered.

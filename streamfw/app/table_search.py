@@ -1,8 +1,8 @@
-"""Finds out which database has the tables that are *in doubt*.
+"""Finds out which database has the own tables that are *in doubt*.
 
-An *own table* is a table of the user that a subscriber reads as a queue. If both the default broker and the app's store
-(``store=``) are databases, either of them may have such a table. A build does no I/O, so it cannot decide that. The app
-queries both servers here before it starts, and builds again with the result.
+If both the default broker and the app's store (``store=``) are databases, either of them may have such a table. A build
+does no I/O, so it cannot decide that. The app queries both servers here before it starts, and builds again with the
+result.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Checks the arguments of `App.subscribe`, and finds the template that a queue or topic belongs to.
 
-A template is a name with placeholders, such as ``orders.{tenant}``. Each subscription fills them with values. The
-values may come from outside, so they must not lead to a name that is meant for something else. A template's *models*
-are subscribers that never run, but describe its subscriptions and keep the counters of those that have ended.
+Each subscription fills the placeholders of a template, such as ``orders.{tenant}``, with values. The values may come
+from outside, so they must not lead to a name that is meant for something else. A template's models describe its
+subscriptions and keep the counters of those that have ended.
 """
 
 from __future__ import annotations
