@@ -143,12 +143,12 @@ class Connections:
         inbox = self.inboxes.get(name)
         if inbox is None:
             capabilities = self._built.brokers[name].capabilities
-            member = os.urandom(8).hex()
+            inbox_id = os.urandom(8).hex()
             reachability = self._built.publish_paths[name].reachability
             connection = self.get(name)
             app_name = self._settings.name if self._settings.has_name else None
             fail = self._status.fail
-            inbox = ReplyInbox(name, connection, capabilities, member, fail, reachability, self._solo, app_name)
+            inbox = ReplyInbox(name, connection, capabilities, inbox_id, fail, reachability, self._solo, app_name)
             self.inboxes[name] = inbox
         return inbox
 

@@ -153,12 +153,12 @@ class _DeadLetterDrain:
         pump = self._pump
         due = (await self._count_backlog()).due + pump.in_flight
         calls = self._finished_calls()
-        target_calls = calls + max(due, self._unhandled_own_count())
+        calls_when_done = calls + max(due, self._unhandled_own_count())
         idle_since = self._clock()
         # Consecutive counts in which the broker had nothing due. It takes two to give up, because a dead letter may be
         # on its way to this process.
         empty_counts = 0
-        while pump.state == "live" and calls < target_calls:
+        while pump.state == "live" and calls < calls_when_done:
             idle_seconds = self._clock() - idle_since
             await asyncio.sleep(max(_POLL_SECONDS, idle_seconds / 4))  # poll less often the longer nothing happens
             # The handler makes progress.

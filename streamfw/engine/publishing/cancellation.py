@@ -16,12 +16,12 @@ from streamfw.outbox.outbox_unit import OutboxUnit
 from streamfw.unit_of_work.store_name import SET_STORE_HINT
 
 from .destination import Destination
-from .targets import TargetChooser
+from .sinks import SinkChooser
 
 
 async def cancel_or_reschedule(
     destination: Destination,
-    targets: TargetChooser,
+    sinks: SinkChooser,
     name: str,
     delay: float | None,
     message_id: str | None,
@@ -47,7 +47,7 @@ async def cancel_or_reschedule(
 
     waiting = destination.waiting
     if waiting is None and not destination.has_unique:
-        await targets.wait_for_connection()  # if the app does not run, that is the more useful error
+        await sinks.wait_for_connection()  # if the app does not run, that is the more useful error
         raise Unsupported(f"broker {destination.broker!r} cannot cancel or reschedule its messages{SET_STORE_HINT}")
     # With ``using=``, only the database of that transaction can be changed.
     if unit is not None:
@@ -65,12 +65,12 @@ async def cancel_or_reschedule(
     was_found = False
     if waiting is not None:
         was_found = await waiting.change_row(
-            operation_on(targets.connection(waiting.store)), name, message_id, unique_key
+            operation_on(sinks.connection(waiting.store)), name, message_id, unique_key
         )
     # An app without the broker's URL can change what waits in its store. For any other message, it raises below.
     is_settled = was_found and not destination.has_url
     if destination.has_unique and not is_settled:
-        was_found |= await operation_on(await targets.wait_for_connection())(
+        was_found |= await operation_on(await sinks.wait_for_connection())(
             name, message_id=message_id, unique_key=unique_key
         )
     return was_found

@@ -26,7 +26,7 @@ from streamfw.outbox.outbox_unit import OutboxUnit
 from streamfw.unit_of_work import CURRENT_UNIT
 
 from .destination import Destination
-from .targets import TargetChooser
+from .sinks import SinkChooser
 
 _HOW_TO_JOIN = (
     "from a second App, pass using=current_transaction(), and for another broker, make the handler's database the "
@@ -37,9 +37,9 @@ _HOW_TO_JOIN = (
 class EscapeChecks:
     """The checks for one broker of an app. In each method, `using` is the value of ``using=``."""
 
-    def __init__(self, destination: Destination, targets: TargetChooser) -> None:
+    def __init__(self, destination: Destination, sinks: SinkChooser) -> None:
         self._destination = destination
-        self._targets = targets
+        self._sinks = sinks
 
     def check_publish(
         self, name: str, using: object, caller_unit: UnitOfWork | None, message: Outgoing | None = None
@@ -50,7 +50,7 @@ class EscapeChecks:
         # anyway.
         if isinstance(using, HandlerTransaction) and caller_unit is None:
             using = None
-        if using is None and unit is not None and (self._targets.handler_unit() or self._is_tracked_in(unit, name)):
+        if using is None and unit is not None and (self._sinks.handler_unit() or self._is_tracked_in(unit, name)):
             return
         # Only a handler's transaction has a database to compare with.
         brokers = () if unit is None else (self._first_stop(caller_unit, message),)
@@ -102,7 +102,7 @@ class EscapeChecks:
         if is_database_of(unit, self._destination.database_keys.get(broker, UNKNOWN_DATABASE)):
             return True
         with suppress(StreamError):  # not connected
-            return unit._is_of_database and unit.belongs_to(self._targets.connection(broker))
+            return unit._is_of_database and unit.belongs_to(self._sinks.connection(broker))
         return False
 
     def _is_tracked_in(self, unit: UnitOfWork, name: str) -> bool:

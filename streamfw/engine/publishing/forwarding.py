@@ -18,7 +18,7 @@ from streamfw.message import DUE, Outgoing, Placed, with_due
 
 from .broadcasts import PublishedBroadcasts
 from .destination import Destination
-from .targets import AwaitedConnection, TargetChooser
+from .sinks import AwaitedConnection, SinkChooser
 from .unroutable import resolve_unroutable
 
 EndDiscarded: TypeAlias = Callable[[Outgoing, Placed], Awaitable[None]]
@@ -38,13 +38,13 @@ class Forwarder:
     def __init__(
         self,
         destination: Destination,
-        targets: TargetChooser,
+        sinks: SinkChooser,
         count_results: Callable[[Sequence[PublishError | None]], None],
         end_discarded: EndDiscarded,
         broadcasts: PublishedBroadcasts,
     ) -> None:
         self._destination = destination
-        self._target = AwaitedConnection(partial(targets.wait_for_connection, wait=False))
+        self._sink = AwaitedConnection(partial(sinks.wait_for_connection, wait=False))
         self._count_results = count_results
         self._broadcasts = broadcasts
         self._end_discarded = end_discarded
@@ -93,7 +93,7 @@ class Forwarder:
         if not messages:
             return []
         results: list[PublishError | None] = [None] * len(messages)
-        replies = await self._target.publish(list(messages))  # an empty list means that all messages were accepted
+        replies = await self._sink.publish(list(messages))  # an empty list means that all messages were accepted
         for index, (message, error) in enumerate(zip(messages, replies, strict=False)):
             results[index] = error and resolve_unroutable(message, error)
         for index, message in enumerate(messages):
@@ -117,7 +117,7 @@ class Forwarder:
             return None
         # The broker has kept the message of a cancelled job. This message is sent again, now to replace that one.
         # An empty result means that it was accepted.
-        return (await self._target.publish([message]) or [None])[0] or await self._end_discarded_job(message)
+        return (await self._sink.publish([message]) or [None])[0] or await self._end_discarded_job(message)
 
 
 def _not_sent_error(message: Outgoing) -> Unavailable:

@@ -1,7 +1,7 @@
 """The way of published messages from an app to one broker.
 
 A message is made by the `MessagePreparer`, passes the middleware in the `Transmitter`, and is handed to the
-transaction, outbox or connection that `TargetChooser` chooses. `PublishPath` joins these parts.
+transaction, outbox or connection that `SinkChooser` chooses. `PublishPath` joins these parts.
 
 `App.publish` and each `Publisher` end up here. An app has one path per broker, which `JobRecordingPath` wraps for the
 names of jobs. A publish that escapes from the transaction around it gets a warning.
@@ -41,7 +41,7 @@ from .forwarding import EndDiscarded, Forwarder
 from .preparer import MessagePreparer
 from .replies import ReplyInbox
 from .requester import Requester
-from .targets import TargetChooser
+from .sinks import SinkChooser
 from .transmitter import Transmitter
 
 
@@ -81,12 +81,12 @@ class PublishPath:
         self.reachability = reachability
         preparer = MessagePreparer(destination, codec)
         self.preparer = preparer
-        targets = TargetChooser(destination, connection, reachability)
-        self._targets = targets
+        sinks = SinkChooser(destination, connection, reachability)
+        self._sinks = sinks
         self.transmitter = Transmitter(
-            destination, targets, reachability, preparer.check, middleware, around, has_timeouts
+            destination, sinks, reachability, preparer.check, middleware, around, has_timeouts
         )
-        self._escapes = EscapeChecks(destination, targets)
+        self._escapes = EscapeChecks(destination, sinks)
 
         # The parts' bound methods become attributes here, because a method that only delegates would cost a call.
         self.note_publish = self._escapes.check_publish
@@ -95,10 +95,10 @@ class PublishPath:
         self.one_of_many = preparer.build_checked  # builds and checks one member of a set of jobs
         self.send = self.transmitter.send
         self.send_all = self.transmitter.send_all
-        requester = Requester(preparer, targets, reachability, self.send, codec, partial(inbox, destination.broker))
+        requester = Requester(preparer, sinks, reachability, self.send, codec, partial(inbox, destination.broker))
         self.request = requester.request
         self.reply = requester.reply
-        forwarder = Forwarder(destination, targets, self.transmitter.count_results, end_discarded, preparer.broadcasts)
+        forwarder = Forwarder(destination, sinks, self.transmitter.count_results, end_discarded, preparer.broadcasts)
         self.forward = forwarder.forward
 
         self.broker = destination.broker
@@ -274,7 +274,7 @@ class PublishPath:
         unit = None
         if using is not None:
             # None means the handler's own transaction.
-            unit = self.caller_transaction(using) or self._targets.handler_unit()
+            unit = self.caller_transaction(using) or self._sinks.handler_unit()
             if unit is None:
                 raise Unsupported(f"using=: the messages of {self.broker!r} wait outside of the handler's database")
-        return await cancel_or_reschedule(self.destination, self._targets, name, delay, message_id, unique_key, unit)
+        return await cancel_or_reschedule(self.destination, self._sinks, name, delay, message_id, unique_key, unit)

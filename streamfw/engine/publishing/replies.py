@@ -64,7 +64,7 @@ class SharedAddress(Protocol):
 class ReplyInbox:
     """The reply inbox of one app on one `broker`. It matches each reply with the request that waits for it.
 
-    `member` is unique to this inbox, and is part of its address. `on_failure` gets the error that ends the inbox's
+    `inbox_id` is unique to this inbox, and is part of its address. `on_failure` gets the error that ends the inbox's
     subscription. `app_name` is None if the app has no name.
 
     The inbox is opened by the first request. It then runs a `Pump` of its own, with `_on_reply` as the handler.
@@ -75,7 +75,7 @@ class ReplyInbox:
         broker: str,
         connection: Connection,
         capabilities: Capabilities,
-        member: str,
+        inbox_id: str,
         on_failure: Callable[[BaseException], None],
         reachability: Reachability,
         solo: Solo,
@@ -85,9 +85,9 @@ class ReplyInbox:
         self._reachability = reachability
         self._solo = solo
         self.broker = broker
-        self.address = f"{REPLY_PREFIX}{member}"
+        self.address = f"{REPLY_PREFIX}{inbox_id}"
         self.late_replies = 0  # the number of replies that came after their deadline
-        self._inbox_id = member.encode()
+        self._inbox_id = inbox_id.encode()
         self._reply_headers = {REPLY_TO: self.address}  # the headers that lead a reply here
         self._connection = connection
         self._capabilities = capabilities

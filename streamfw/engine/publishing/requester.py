@@ -26,7 +26,7 @@ from streamfw.vocabulary.publish_options import PublishOptions
 
 from .preparer import MessagePreparer
 from .replies import ReplyInbox
-from .targets import TargetChooser
+from .sinks import SinkChooser
 
 
 class Requester:
@@ -35,14 +35,14 @@ class Requester:
     def __init__(
         self,
         preparer: MessagePreparer,
-        targets: TargetChooser,
+        sinks: SinkChooser,
         reachability: Reachability,
         send: NextPublish,
         codec: Codec,
         inbox: Callable[[], ReplyInbox],
     ) -> None:
         self._preparer = preparer
-        self._targets = targets
+        self._sinks = sinks
         self._reachability = reachability
         self._send = send
         self._codec = codec
@@ -73,7 +73,7 @@ class Requester:
         if self._reachability.startup_gate is not None:
             # `wait` returns the seconds that it has waited.
             timeout -= await self._reachability.startup_gate.wait(timeout)
-        await self._targets.wait_for_connection(wait=False)  # raises if the broker is still unreachable
+        await self._sinks.wait_for_connection(wait=False)  # raises if the broker is still unreachable
         decode = self._decoders.get(reply)
         if decode is None:
             decode = self._codec.decoder(reply)

@@ -1,4 +1,4 @@
-"""Sends messages through the publish middleware to their targets, and counts the results.
+"""Sends messages through the publish middleware to their sinks, and counts the results.
 
 Publish middleware is composed once, like the middleware of handlers:
 
@@ -10,9 +10,9 @@ Publish middleware is composed once, like the middleware of handlers:
 
 The middleware sees everything that handlers and the app publish, including requests and replies, but no dead letters.
 
-`_send` is the innermost layer. It limits the messages in flight, asks `TargetChooser` for the *target* (a transaction,
-the outbox or the connection), and publishes there. It reports each result to two objects: `Reachability` knows whether
-the broker can be reached, and `Blockages` knows the names that refuse messages now, such as a full queue.
+`_send` is the innermost layer. It limits the messages in flight, asks `SinkChooser` for the sink, and publishes there.
+It reports each result to two objects: `Reachability` knows whether the broker can be reached, and `Blockages` knows the
+names that refuse messages now, such as a full queue.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from streamfw.vocabulary.middleware import NextPublish, PublishMiddleware, compo
 from streamfw.vocabulary.passed_on_headers import without_added_steering
 
 from .destination import Destination
-from .targets import AwaitedConnection, PublishTarget, TargetChooser
+from .sinks import AwaitedConnection, PublishTarget, SinkChooser
 from .unroutable import resolve_all_unroutable, resolve_unroutable
 
 FEW_MESSAGES = 100
@@ -69,7 +69,7 @@ class Transmitter:
     def __init__(
         self,
         destination: Destination,
-        targets: TargetChooser,
+        sinks: SinkChooser,
         reachability: Reachability,
         check: Callable[[Outgoing], None],
         middleware: Sequence[PublishMiddleware],
@@ -81,7 +81,7 @@ class Transmitter:
         self._strict_names = destination.strict_names
         # A store takes all its messages, so the app may run without it.
         self._may_be_away = destination.may_be_unreachable
-        self._targets = targets
+        self._sinks = sinks
         self._reachability = reachability
         self._blockages = Blockages()  # the names that refuse messages now
         self._check = check
@@ -113,7 +113,7 @@ class Transmitter:
         return check_and_send
 
     async def _send(self, message: Outgoing) -> None:
-        """Send one message to its target, and record the result for the counters and for health.
+        """Send one message to its sink, and record the result for the counters and for health.
 
         This is the innermost layer, inside all middleware.
         """
@@ -126,8 +126,8 @@ class Transmitter:
                 size = len(message.body) if type(message.body) is bytes else 0
                 self._in_flight_bytes += size
                 self._refuse_if_congested(message)
-            target = self._check_and_route(message)
-            results = await target.publish((message,))
+            sink = self._check_and_route(message)
+            results = await sink.publish((message,))
             # None if the publisher allows an unroutable message.
             if results and results[0] is not None and resolve_unroutable(message, results[0]) is not None:
                 raise results[0]
@@ -145,17 +145,17 @@ class Transmitter:
             self._in_flight_bytes -= size
         self.published += 1
         if self._blockages:
-            self._record_accepted(message, target, refusals_before)
+            self._record_accepted(message, sink, refusals_before)
         # The broker has failed before, and works again.
         if self._reachability.publish_error is not None and message.using is None:
             self._reachability.record_publish_success()
 
-    def _record_accepted(self, message: Outgoing, target: PublishTarget, refusals_before: int) -> None:
+    def _record_accepted(self, message: Outgoing, sink: PublishTarget, refusals_before: int) -> None:
         """Record that a name accepts messages again, if the broker itself has taken this one.
 
         A message that waits in an outbox, or for its delay, does not show that its queue has capacity.
         """
-        if isinstance(target, Connection | AwaitedConnection) and not message.delay:
+        if isinstance(sink, Connection | AwaitedConnection) and not message.delay:
             self._blockages.record_success(message.name, refusals_before)
 
     def _refuse_if_congested(self, message: Outgoing) -> None:
@@ -169,23 +169,23 @@ class Transmitter:
             )
 
     def _check_and_route(self, message: Outgoing) -> PublishTarget:
-        """Check a message, and return its target. A plain message skips the calls whose result is known."""
+        """Check a message, and return its sink. A plain message skips the calls whose result is known."""
         if self._strict_names:
             message.kept = False
         may_be_refused = message.priority or message.delay or message.body is TOMBSTONE or self._routes.has_tables
         if may_be_refused and not self.has_middleware:
             self._check(message)
 
-        # The quick way through `TargetChooser.target_of`: it is asked only if the target may not be the connection.
+        # The quick way through `SinkChooser.sink_of`: it is asked only if the sink may not be the connection.
         if message.using is not None:
             caller_unit: PublishTarget = message.using
             return caller_unit
-        in_unit = self._targets.joins_handlers and CURRENT_UNIT.get(None) is not None
+        in_unit = self._sinks.joins_handlers and CURRENT_UNIT.get(None) is not None
         may_be_away = self._may_be_away or self._reachability.startup_gate is not None
         may_need_store = message.delay or message.unique
         if in_unit or may_be_away or may_need_store:
-            return self._targets.target_of(message)
-        return self._targets.connection(self._broker)
+            return self._sinks.sink_of(message)
+        return self._sinks.connection(self._broker)
 
     async def send_all(self, messages: list[Outgoing]) -> Sequence[PublishError | None]:
         """Send checked messages that have the same name and options. Return an error or None for each message."""
@@ -197,15 +197,15 @@ class Transmitter:
         started_at = time.monotonic() if self._timed and len(messages) <= FEW_MESSAGES else None
         refusals_before = self._blockages.refusals
         try:
-            target = self._targets.target_of(messages[0])  # all have the same name and options, and so the same target
+            sink = self._sinks.sink_of(messages[0])  # all have the same name and options, and so the same sink
             # An empty result means that all were accepted.
-            results = await target.publish(messages) or [None] * len(messages)
+            results = await sink.publish(messages) or [None] * len(messages)
         finally:
             self._blame_broker_if_slow(messages[0], started_at)
         results = resolve_all_unroutable(messages, results)
         self.count_results(results)
         if self._blockages and None in results:
-            self._record_accepted(messages[0], target, refusals_before)
+            self._record_accepted(messages[0], sink, refusals_before)
         return results
 
     async def _send_each(self, messages: list[Outgoing]) -> list[PublishError | None]:

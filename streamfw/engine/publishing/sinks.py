@@ -1,4 +1,4 @@
-"""Chooses the target of each published message: a transaction, the outbox, or the connection to the broker.
+"""Chooses the sink of each published message.
 
 A publish inside a handler should take effect with the handler's transaction (its "unit" of work), or not at all. If
 that transaction is on this broker, it takes the message itself. If it is in the app's store, the message becomes a row
@@ -46,8 +46,8 @@ class AwaitedConnection:
 PublishTarget: TypeAlias = Connection | UnitOfWork | AwaitedConnection
 
 
-class TargetChooser:
-    """Finds the target of each message for one broker. A target is an object whose `publish` takes the message.
+class SinkChooser:
+    """Finds the sink of each message for one broker.
 
     - `connection`: returns the open connection of any broker of the app, by its name.
     - `joins_handlers`: whether the transaction of a handler can take messages for this broker at all.
@@ -61,8 +61,8 @@ class TargetChooser:
         self.connection = connection
         self.joins_handlers = destination.capabilities.publishing_transactions or destination.outbox is not None
 
-    def target_of(self, message: Outgoing) -> PublishTarget:
-        """Return the first of these targets that applies to the message:
+    def sink_of(self, message: Outgoing) -> PublishTarget:
+        """Return the first of these sinks that applies to the message:
 
         1. the caller's transaction, given with ``using=``;
         2. the handler's transaction, if it runs on this broker;
