@@ -33,7 +33,7 @@ class JobFilter:
         self._names = names
 
     async def newest(self, state: JobState | None, before: Position, limit: int) -> Sequence[Record]:
-        """Return the newest rows before a position; see `Records.newest`.
+        """Return the newest rows before a cursor; see `Records.newest`.
 
         Reports among them may belong to jobs outside this filter. Pass the rows to `keep_matching` to remove those.
         """
@@ -41,11 +41,11 @@ class JobFilter:
         return sorted(rows, key=lambda row: row.position, reverse=True)[:limit]
 
     async def positions(self, state: JobState, before: Position, limit: int) -> Sequence[Position]:
-        """Return the positions of what `newest` returns."""
-        positions = [
-            position for name in self._names for position in await self._records.positions(name, state, before, limit)
+        """Return the cursors of what `newest` returns."""
+        cursors = [
+            cursor for name in self._names for cursor in await self._records.positions(name, state, before, limit)
         ]
-        return sorted(positions, reverse=True)[:limit]
+        return sorted(cursors, reverse=True)[:limit]
 
     async def keep_matching(self, rows: Sequence[Record]) -> Sequence[Record]:
         """Return the rows that belong to this filter. `rows` are results of `newest`, or the records of their jobs."""
@@ -62,17 +62,17 @@ class _TaskFilter(JobFilter):
     async def newest(self, state: JobState | None, before: Position, limit: int) -> Sequence[Record]:
         if state == "running":
             return await super().newest(state, before, limit)
-        positions = await self._indexed_positions(state, before, limit)
-        rows = await self._records.read_listed([key for _, key in positions]) if positions else ()
+        cursors = await self._indexed_cursors(state, before, limit)
+        rows = await self._records.read_listed([key for _, key in cursors]) if cursors else ()
         return sorted(rows, key=lambda row: row.position, reverse=True)
 
     async def positions(self, state: JobState, before: Position, limit: int) -> Sequence[Position]:
         if state == "running":
             return await super().positions(state, before, limit)
-        return await self._indexed_positions(state, before, limit)
+        return await self._indexed_cursors(state, before, limit)
 
-    async def _indexed_positions(self, state: JobState | None, before: Position, limit: int) -> Sequence[Position]:
-        """Return the newest positions of this task's jobs from the index of tasks.
+    async def _indexed_cursors(self, state: JobState | None, before: Position, limit: int) -> Sequence[Position]:
+        """Return the newest cursors of this task's jobs from the index of tasks.
 
         With `state` None, merge all states.
         """
@@ -80,8 +80,7 @@ class _TaskFilter(JobFilter):
         for key in index_keys(self._task):
             for each_state in STATES if state is None else [state]:
                 by_key |= {
-                    position[1]: position
-                    for position in await self._records.task_positions(key, each_state, before, limit)
+                    cursor[1]: cursor for cursor in await self._records.task_positions(key, each_state, before, limit)
                 }
         return sorted(by_key.values(), reverse=True)[:limit]
 

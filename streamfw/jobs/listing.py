@@ -30,7 +30,7 @@ __all__ = ["JobPage", "list_jobs"]
 
 MOST: Final = 1000  # the largest number of jobs on one page
 _MAX_READS_PER_PAGE: Final = 4  # reads of candidates, after which a page is returned short
-# The text form of a position: the time of creation in microseconds, a hyphen, and the key in hex.
+# The text form of a cursor: the time of creation in microseconds, a hyphen, and the key in hex.
 _CURSOR: Final = re.compile(r"([0-9]{1,16})-((?:[0-9a-f]{2}){1,255})")
 
 
@@ -79,11 +79,11 @@ async def list_jobs(
     if not 1 <= limit <= MOST:
         raise ValueError(f"a page has 1 to {MOST} jobs, not {limit}")
     ledger = Ledger.of(connection)
-    position = FIRST_PAGE if before is None else _parse_cursor(before)
+    cursor = FIRST_PAGE if before is None else _parse_cursor(before)
     # Start directly at `until`. That is not possible for the states whose candidates include reports, because a report
     # is created later than its job.
-    if state not in ("running", "retrying") and until < position[0] / 1e6:
-        position = round(max(until, 0.0) * 1e6), ""
+    if state not in ("running", "retrying") and until < cursor[0] / 1e6:
+        cursor = round(max(until, 0.0) * 1e6), ""
     page = JobPage()
     listed = list[Record]()
     job_filter = await filter_of(ledger.records, name, queues)
@@ -92,7 +92,7 @@ async def list_jobs(
         # Read one more than is needed, to learn whether an older page exists.
         candidates = [
             candidate
-            for candidate in await _read_candidates(job_filter, state, position, missing_count + 1)
+            for candidate in await _read_candidates(job_filter, state, cursor, missing_count + 1)
             if candidate.created >= since
         ]
         for record, job in await _jobs_in_state(
@@ -104,8 +104,8 @@ async def list_jobs(
         if len(candidates) <= missing_count:
             page.older = None
             break
-        position = candidates[missing_count - 1].position
-        page.older = f"{position[0]}-{position[1].encode().hex()}"
+        cursor = candidates[missing_count - 1].position
+        page.older = f"{cursor[0]}-{cursor[1].encode().hex()}"
         if len(listed) == limit:
             break
     page.sets = await ledger.sets_of(listed)
@@ -126,7 +126,7 @@ def _parse_cursor(cursor: str) -> Position:
 async def _read_candidates(
     job_filter: JobFilter, state: JobState | None, before: Position, limit: int
 ) -> Sequence[Record]:
-    """Return the newest records before a position that may belong to a job in this state."""
+    """Return the newest records before a cursor that may belong to a job in this state."""
     records = await job_filter.newest(state, before, limit)
     if state != "retrying":
         return records

@@ -39,7 +39,7 @@ async def release_if_ended(records: Records, job_keys: Iterable[str]) -> None:
     """Like `release_ended`, for the final messages among these jobs."""
     keys = [key for key in job_keys if key.endswith(FINAL_SUFFIX)]
     for start in range(0, len(keys), _SETS_PER_READ):
-        for final, set_record in await _read_held_sets(records, keys[start : start + _SETS_PER_READ]):
+        for final, set_record in await _read_retained_sets(records, keys[start : start + _SETS_PER_READ]):
             if _is_over(final, set_record):
                 await _release_set(records, final, set_record)
 
@@ -62,13 +62,13 @@ async def release_removed(records: Records, purged: Set[tuple[str, str | None]])
     """
     keys = sorted({key for key, _ in purged if key.endswith(FINAL_SUFFIX)})
     for start in range(0, len(keys), _SETS_PER_READ):
-        for final, set_record in await _read_held_sets(records, keys[start : start + _SETS_PER_READ]):
+        for final, set_record in await _read_retained_sets(records, keys[start : start + _SETS_PER_READ]):
             # The purged dead letter must be that of the group that wrote the record (`owner`), or of an unknown group.
             if final.is_letter and purged & {(final.key, final.owner), (final.key, None)}:
                 await _release_set(records, final, set_record)
 
 
-async def _read_held_sets(records: Records, keys: list[str]) -> list[tuple[JobRecord, SetRecord]]:
+async def _read_retained_sets(records: Records, keys: list[str]) -> list[tuple[JobRecord, SetRecord]]:
     """Return the record of each final message in `keys` that is still retained, together with the record of its set."""
     rows = await records.read([*keys, *(key.removesuffix(FINAL_SUFFIX) for key in keys)])
     finals = JobRecord.among(rows)

@@ -60,13 +60,13 @@ async def count_jobs(
     while cursors and budget_left >= len(cursors):
         share = budget_left // len(cursors)
         for state, cursor in list(cursors.items()):
-            positions = await job_filter.positions(state, cursor, share)
-            states.update((key, state) for _, key in positions)
-            budget_left -= len(positions)
-            if len(positions) < share:
+            found = await job_filter.positions(state, cursor, share)
+            states.update((key, state) for _, key in found)
+            budget_left -= len(found)
+            if len(found) < share:
                 del cursors[state]
             else:
-                cursors[state] = positions[-1]
+                cursors[state] = found[-1]
     inexact_states = set(cursors)
     # The index does not tell the state of a job with a report. For these jobs, read both the record and the report.
     keys_to_read = {job_key(key) for key, state in states.items() if state == "running"}

@@ -149,19 +149,19 @@ def place_handler(offload: Offload, declaration: Declaration, codec: Codec, comp
 def _process_target(declaration: Declaration, codec: Codec, compiled: Compiled) -> Target:
     """Return what a child process needs to import the handler and to decode its body."""
     body_parameter = compiled.raw_body
-    position = None  # of the body among the positional arguments; None if it is a keyword
+    body_index = None  # among the positional arguments; None if it is a keyword
     if (
         body_parameter is not None
         and signature_of(declaration.handler).parameters[body_parameter].kind is not inspect.Parameter.KEYWORD_ONLY
     ):
-        position = list(compiled.arguments).index(body_parameter)
+        body_index = list(compiled.arguments).index(body_parameter)
     return Target(
         where=declaration.where,
         module=declaration.handler.__module__,
         name=declaration.handler.__qualname__,
         codec=None if body_parameter is None else codec,
         body=body_parameter,
-        position=position,
+        body_index=body_index,
         jobs_per_process=declaration.jobs_per_process,
     )
 

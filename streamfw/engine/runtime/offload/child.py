@@ -235,7 +235,7 @@ def _import_handler(target: Target) -> Callable[..., Any]:
         function = getattr(function, part)
     handler_process.HANDLERS.append(function)
     body_parameter = target.body
-    position = target.position
+    body_index = target.body_index
     codec = target.codec
     if body_parameter is None or codec is None:
         return typing.cast(Callable[..., Any], function)
@@ -244,12 +244,12 @@ def _import_handler(target: Target) -> Callable[..., Any]:
 
     def decode_and_call(*args: Any, **kwargs: Any) -> Any:
         try:
-            if position is None:
+            if body_index is None:
                 kwargs[body_parameter] = decoded(decode, kwargs[body_parameter])
             else:
-                args = (*args[:position], decoded(decode, args[position]), *args[position + 1 :])
+                args = (*args[:body_index], decoded(decode, args[body_index]), *args[body_index + 1 :])
         except Exception as error:
-            raise undecoded(error, kwargs[body_parameter] if position is None else args[position]) from None
+            raise undecoded(error, kwargs[body_parameter] if body_index is None else args[body_index]) from None
         return function(*args, **kwargs)
 
     return decode_and_call
