@@ -42,10 +42,10 @@ class JobFilter:
 
     async def positions(self, state: JobState, before: Position, limit: int) -> Sequence[Position]:
         """Return the cursors of what `newest` returns."""
-        cursors = [
+        positions = [
             cursor for name in self._names for cursor in await self._records.positions(name, state, before, limit)
         ]
-        return sorted(cursors, reverse=True)[:limit]
+        return sorted(positions, reverse=True)[:limit]
 
     async def keep_matching(self, rows: Sequence[Record]) -> Sequence[Record]:
         """Return the rows that belong to this filter. `rows` are results of `newest`, or the records of their jobs."""
