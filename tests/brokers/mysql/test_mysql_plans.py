@@ -16,7 +16,7 @@ def digits(mysql):
 
 
 async def reads_of_a_claim(connection, subscription):
-    rows = (await connection.open(subscription)).rows
+    rows = (await connection.open(subscription)).reader.due_reader
 
     async def work(session):
         async def count():

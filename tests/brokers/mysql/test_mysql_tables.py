@@ -170,7 +170,7 @@ async def test_a_claim_of_nearly_all_rows_does_not_wait_for_the_others(mysql, ur
         mysql.sql("insert into t select id, body from streamfw_message", f"analyze table {name}")
         with mysql.connect(autocommit=False) as other:
             other.cursor().execute(f"select * from {name} where id = 1 for update")
-            rows = (await app.connection().open(Subscription("t", source=source))).reader.table
+            rows = (await app.connection().open(Subscription("t", source=source))).reader.due_reader
 
             async def work(session):
                 claimed = await rows.select(session, 1000, 1000, Claim(1, 0.0), {})
@@ -210,7 +210,7 @@ async def test_a_claim_reads_the_index_in_the_order_of_priority_and_due_time(mys
     )
     table = QueueTable("t", id="id", priority="priority", due="run_at", leased_until="until")
     async with MySqlBroker(url).connect() as connection:
-        rows = (await connection.open(Subscription("t", source=table))).rows
+        rows = (await connection.open(Subscription("t", source=table))).reader.due_reader
 
         async def work(session):
             async def reads():

@@ -216,7 +216,7 @@ async def test_a_short_claim_is_followed_by_another_unless_the_lookout_is_enough
     subscription = Subscription("q", ordered_by=order)
     async with file.broker(synchronous="normal").connect() as connection:
         connection._poll = poll  # an option of MySQL, which shares this source
-        rows = (await connection.open(subscription)).rows
+        rows = (await connection.open(subscription)).reader.table
         rows.next_due = AsyncMock(side_effect=[next_due])
         rows.has_listed_all = True  # as after a claim with row locks
         source = connection.new_source(subscription, rows, 30)  # nothing wakes this one
