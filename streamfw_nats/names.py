@@ -43,6 +43,7 @@ class NatsConsumer:
     _: KW_ONLY
     stream: str
     durable: str
+    keeps_names = True  # tells `TestApp` that a message has its subject as its name
 
     def __post_init__(self) -> None:
         unwrap_enum_fields(self, "subject", "stream", "durable")
@@ -54,7 +55,7 @@ class NatsConsumer:
 
     def _facts(self) -> SourceFacts:
         """See `StatesFacts`."""
-        return SourceFacts(subject=self.subject)
+        return SourceFacts(subject=self.subject, keeps_names=self.keeps_names)
 
     def _why_not_published_to(self) -> str | None:
         """See `IndirectSource`."""

@@ -56,7 +56,8 @@ class SourceFacts(msgspec.Struct, frozen=True, kw_only=True):
     """What a source object reads. The values are the user's options, which the build may not have checked yet.
 
     - `pattern`: a regular expression for the names that it reads.
-    - `subject`: a filter of NATS, perhaps with wildcards. Its messages have their own subject as their name.
+    - `subject`: a filter of NATS, perhaps with wildcards.
+    - `keeps_names`: a message has the name that it was published to, and not that of the source.
     - `amqp_queue`: its queue on RabbitMQ. `has_bindings`: the options bind that queue to an exchange.
     - `partitions`: it reads only these.
     - `table`: it reads the rows of this table, or their changes. `operations`: the kinds of those changes.
@@ -68,6 +69,7 @@ class SourceFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     pattern: str | None = None
     subject: str | None = None
+    keeps_names: bool = False
     amqp_queue: AmqpQueue | None = None
     has_bindings: bool = False
     partitions: Sequence[int] | None = None

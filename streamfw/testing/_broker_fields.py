@@ -69,7 +69,7 @@ class SourceWithFields(MemorySource):
     arrivals: dict[tuple[int, str], Arrival]
 
     def _make_deliveries(self, messages: list[StoredMessage]) -> list[MemoryDelivery]:
-        keeps_names = facts_of(self.subscription.source).subject is not None
+        keeps_names = facts_of(self.subscription.source).keeps_names
         deliveries: list[MemoryDelivery] = []
         for original in super()._make_deliveries(messages):
             name, offset = self.arrivals[original.stored.seq, original.name]

@@ -165,6 +165,7 @@ class Malformed:
     """A delivery of which nothing but the body can be read."""
 
     tag, body, consumer_tag, redelivered = 7, b"body", "", False
+    exchange = routing_key = ""  # as `RawDelivery` gives names that are not UTF-8
 
     def __getattr__(self, name: str) -> Any:
         raise ValueError(f"{name} is not UTF-8")
