@@ -54,9 +54,9 @@ class QueueScanner:
         self._poll = poll
         self._background = background
         self._on_scan_ended = on_scan_ended
-        self._slowness = 0  # the total time of the slow ticks in a row, in multiples of `_SLOW_TICK_SECONDS`
+        self.slowness = 0  # the total time of the slow ticks in a row, in multiples of `_SLOW_TICK_SECONDS`
         self._scan_tasks = owner.child()
-        self._scan_result: asyncpg.Record | None = None  # of a background scan, until it is applied
+        self.scan_result: asyncpg.Record | None = None  # of a background scan, until it is applied
         self._next_scan_at = 0.0  # by the loop's clock
         self._scan_started_at = 0.0  # by the loop's clock
         self._last_scan_duration = 0.0  # seconds; 0 before the first background scan
@@ -65,14 +65,14 @@ class QueueScanner:
     @property
     def scans_quickly(self) -> bool:
         """False while scans run in the background."""
-        return self._slowness < _MAX_SLOWNESS
+        return self.slowness < _MAX_SLOWNESS
 
     def record_short_scan(self) -> None:
         """Record that a claim has met few dead rows.
 
         So any slow ticks were due to a busy machine, and scans may stay in the tick.
         """
-        self._slowness = 0
+        self.slowness = 0
 
     async def tick_if_due(self) -> bool:
         """Send a tick if one is due, and apply the result of a background scan. Call it between two claims.
@@ -81,8 +81,8 @@ class QueueScanner:
         """
         tick = self._timing.start_tick()
         is_empty = tick is not None and await self._send_tick(tick)
-        if (scan_result := self._scan_result) is not None:
-            self._scan_result = None
+        if (scan_result := self.scan_result) is not None:
+            self.scan_result = None
             self._timing.record_findings(await self._claimer.apply_tick(scan_result))
         return is_empty
 
@@ -104,7 +104,7 @@ class QueueScanner:
             raise
         if includes_scan:
             slowness = int(duration / _SLOW_TICK_SECONDS)
-            self._slowness = self._slowness + slowness if slowness else 0
+            self.slowness = self.slowness + slowness if slowness else 0
         elif tick.started_at >= self._scan_started_at + _STALE_SCAN_SECONDS:
             self._timing.want_claim()
         may_stop_ticks = includes_scan and self.scans_quickly and not self._claimer.has_rows_in_flight
@@ -113,7 +113,7 @@ class QueueScanner:
     async def _scan_in_background(self) -> StepResult:
         loop = asyncio.get_running_loop()
         try:
-            self._scan_result = await self._claimer.scan(self._background)
+            self.scan_result = await self._claimer.scan(self._background)
             self._trouble.worked()
         except BrokerError as error:
             self._trouble.failed(error)
@@ -125,6 +125,6 @@ class QueueScanner:
         )
         self._last_scan_duration = duration
         if duration < _SLOW_TICK_SECONDS:
-            self._slowness = 0
+            self.slowness = 0
         self._on_scan_ended()
         return DONE

@@ -206,7 +206,8 @@ class QueueReader(TableReader[PostgresDelivery]):
         """Send a tick if one is due. Return None if a claim is due, and otherwise the time of the next statement."""
         if self._clock() >= self.group.record_seen_at:
             await self.group.record_seen(self.register)
-        if await self._scanner.tick_if_due():  # the tick counts as an empty claim
+        scanner_has_work = self._clock() >= self.timing.tick_at or self._scanner.scan_result is not None
+        if scanner_has_work and await self._scanner.tick_if_due():  # the tick counts as an empty claim
             self.cursors.record_empty_claim()
             if self.locks is not None:
                 await self.locks.on_queue_empty()
@@ -241,7 +242,7 @@ class QueueReader(TableReader[PostgresDelivery]):
         if batched is None:
             return
         was_batched = batched.claim_count > self._batched_before
-        if was_batched and batched.is_open:
+        if self._scanner.slowness and was_batched and batched.is_open:
             # The batcher would have been left after a long scan. So the queue has few dead rows.
             self._scanner.record_short_scan()
         # The claim had to be sent alone after all, so stay away from the batcher for a while.
