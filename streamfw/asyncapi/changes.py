@@ -4,8 +4,7 @@ For example, a field that the app no longer sends breaks its readers, and a fiel
 publishers. This module matches the operations, messages and headers of both versions, and `compatibility` compares
 their schemas. Throughout, `sent` is True for messages that the app writes, and False for those that it reads.
 
-A *switch* is a subscriber that passes each message to one of several handlers, by the message's type. Each such handler
-is a *case*, and has an operation of its own in the document.
+Each case of a switch has an operation of its own in the document.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ The document is read off the built app, without I/O. Each handler becomes a "rec
 app publishes to becomes a "send" operation. The type annotations give the schemas (`schemas`), and `bindings` adds what
 depends on the broker.
 
-A *switch* is a subscriber that passes each message to one of several handlers, its *cases*, by the message's type.
-
 A known limit: AsyncAPI's official parser cannot read the document if a message has a field named ``$ref``.
 """
 

@@ -1,8 +1,7 @@
 """The contract by which an inbox saves work when several processes receive the same messages.
 
-An inbox skips duplicates by storing a *mark* for each handled message. Some sources, such as a reader of the Postgres
-log, can give every message to every process (fan-out). One process then handles a message, and the others only find its
-mark. A process *follows* while other processes handle the messages first. `streamfw.inbox.following` has the rules.
+Some sources, such as a reader of the Postgres log, can give every message to every process (fan-out). One process then
+handles a message, and the others only find its mark. `streamfw.inbox.following` says when these others follow.
 """
 
 from __future__ import annotations

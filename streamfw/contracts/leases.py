@@ -1,7 +1,4 @@
-"""Deliveries that a process owns for a limited time: rows of a queue table, and records of a shared log.
-
-A *claim* takes messages so that no other process gets them. A *lease* is a claim that expires unless it is renewed.
-"""
+"""Deliveries that a process owns for a limited time: rows of a queue table, and records of a shared log."""
 
 from __future__ import annotations
 

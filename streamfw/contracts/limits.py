@@ -1,6 +1,5 @@
 """`Limit`, and the contracts by which brokers and stores enforce limits over several processes.
 
-A *permit* is the right to run one handler under a limit. A *rate* limits how many handlers start in a period.
 `streamfw.engine.limits` has the rules, and this module has only the interfaces.
 
 A limit over several processes is enforced in one of three ways:

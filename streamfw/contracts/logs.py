@@ -1,13 +1,13 @@
 """The contract of a log from which the workers of many processes claim single messages, as `Shared` does.
 
 A log such as a Kafka topic usually gives each partition to one process. `Shared` makes it a work queue instead. Each
-process has a *reader*. The readers agree on who has which record through a *journal*, a sequence of rows in a database
+process has a *reader*. The readers agree on who has which record through a journal
 (`streamfw.contracts.store.journals`).
 
 A reader uses a `ReadableLog` in two steps. `survey` *scans* new records, which yields only their addresses and key
 hashes. `read` then fetches the records that the reader has claimed. All I/O raises `BrokerError`.
 
-- An *address* is one integer with the partition in its high bits, and the offset in its low 48 bits.
+- An address has the partition in its high bits, and the offset in its low 48 bits.
 - A *key hash* has the partition in its low 15 bits. Its other bits are zero for messages without a key.
 
 Journals store both, so their layout must not change.

@@ -1,7 +1,7 @@
 """The promises of a broker, and the form in which a broker declares an exception to them.
 
-A promise is a behaviour that an app may expect of every broker. A broker that cannot keep one declares an `Exemption`
-with the reason. ``streamfw check`` prints the exemptions, and the conformance kit tests the other promises.
+A broker that cannot keep a promise declares an `Exemption` with the reason. ``streamfw check`` prints the exemptions,
+and the conformance kit tests the other promises.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
 """Lets the handlers of one subscriber run alone in the process, so that a crash can be blamed on their messages.
 
-A *suspect* is a message that may have crashed its process before: a possible poison message. If it ran beside other
-messages and the process crashed again, all of them would be suspects. So it runs "solo".
+If a suspect ran beside other messages and the process crashed again, all of them would be suspects. So it runs "solo".
 
-A *pump* is the loop that fetches and runs the messages of one subscriber. Each pump of an app joins the app's `Solo` as
-a member. A source that has a suspect then takes these steps:
+Each pump of an app joins the app's `Solo`. A source that has a suspect then takes these steps:
 
 - It calls `Solo.enter`, which pauses all other pumps, waits for their handlers, and makes their finished work durable.
 - It lets the suspect run.
@@ -48,10 +46,9 @@ class IsolatedSuspects(Protocol):
 
 
 class Solo:
-    """The lock by which one pump (the loop of one subscriber) runs alone. There is one per run of an app, over all its
-    brokers.
+    """The lock by which one pump runs alone. There is one per run of an app, over all its brokers.
 
-    Reply queues are not members, because a suspect (a message that may have crashed its process) may need a reply.
+    Reply queues do not join, because a suspect may need a reply.
 
     - `owner`: the pump that has entered, or None.
     - `alone`: the suspects that run now. Their source sets it, so that `note_request` can tell them of a request.

@@ -1,11 +1,7 @@
 """A subscriber as its broker sees it. `streamfw.broker` exports these types.
 
-A source gets a `Subscription` when it is opened. Its `PumpControl` lets the source steer the *pump*: the loop that
-fetches the subscriber's deliveries, runs their handlers and settles them.
-
-The pump *prefetches* deliveries into a queue, from which its *workers* (tasks) take them. To *settle* a delivery is to
-tell the broker its outcome. To *release* it is to give it back without counting an attempt, and it is *lost* if its
-claim has ended so that another process may have it. A *drain* is a graceful stop.
+A source gets a `Subscription` when it is opened. Its `PumpControl` lets the source steer the pump, which *prefetches*
+deliveries into a queue, from which its workers take them.
 
 A simple source needs none of `PumpControl`. It serves sources that move keys or partitions between processes. At such a
 rebalance, a source calls `hold`, then `quiesce` or `hand_over`, and then `release`.
@@ -41,7 +37,7 @@ class PumpControl(Protocol):
     """The pump of a subscriber, as its source sees it. These controls cost the pump one comparison per message.
 
     `hold` pauses the pump and `release` resumes it. A delivery has *begun* once its handler was called. *Room* is the
-    capacity to fetch more deliveries. A *template* is a subscriber that stands for many subscriptions, which share its
+    capacity to fetch more deliveries. A template is a subscriber that stands for many subscriptions, which share its
     workers.
     """
 
@@ -161,7 +157,7 @@ class PumpControl(Protocol):
         until the source is closed."""
 
     def postpone(self, delivery: Delivery, seconds: float) -> None:
-        """Let a delivery that `Source.fetch` is about to return wait like a retry, at its position in its lane (the
+        """Let a delivery that `Source.fetch` is about to return wait like a retry, at its place in its lane (the
         deliveries of its key).
         """
 

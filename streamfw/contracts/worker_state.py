@@ -1,13 +1,13 @@
 """The state of one worker, and the context variables by which code inside a handler finds it.
 
-A *worker* is a task that runs a handler for one message or batch at a time. Its `WorkerState` tells timeouts, health,
-limits and the layers around the handler what the worker does now. `streamfw.engine.runtime` has the workers' loop.
+A worker's `WorkerState` tells timeouts, health, limits and the layers around the handler what the worker does now.
+`streamfw.engine.runtime` has the workers' loop.
 
 A *call* is one run of a handler, together with its middleware and its providers (the functions in ``Depends``). Those
 are the "layers". A worker's task is reused for call after call, to save the cost of a task per message. A cancellation
 may leave that task unusable, so `WorkerTask` records each one, and the pool of workers then replaces the task.
 
-A *drain* is a graceful stop of the app. A *handover* passes keys or partitions to another process.
+A *handover* passes keys or partitions to another process.
 """
 
 from __future__ import annotations

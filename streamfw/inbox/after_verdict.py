@@ -3,8 +3,7 @@
 For example, the inbox records that a message was handled. If it did so as soon as the handler returned, outer
 middleware or the commit could still fail the message. Its retry would then be skipped as a duplicate.
 
-So middleware passes a *step*, an async function, to `after_verdict`. The *verdict* of a call says which of its messages
-have succeeded, and the step runs when that is final:
+So middleware passes a step, an async function, to `after_verdict`. The step runs when the call's verdict is final:
 
 - With a transaction, after its commit or rollback. The transaction runs the steps in `CURRENT_STEPS`.
 - Without one, after the outermost middleware. The wrapper of `with_steps_after_verdict` runs them.

@@ -3,15 +3,13 @@
 That handler often compensates for a failure, such as by a refund. But a message can become a dead letter although its
 own handler has committed: if its timeout falls into that commit, or if a copy of it expires.
 
-A subscriber's transaction writes a *mark* into the inbox's table, which records that the message was handled. So the
-transaction of the dead letter's handler looks for that mark, and waits if the subscriber's transaction is still open.
-The build adds one of two middlewares for that:
+A subscriber's transaction writes a mark into the inbox's table. So the transaction of the dead letter's handler looks
+for that mark, and waits if the subscriber's transaction is still open. The build adds one of two middlewares for that:
 
 - `unless_marked`, if the subscriber has a transactional inbox.
-- `unless_stamped`, if it only marks the *stamps* by which streamfw's own senders identify a publish.
+- `unless_stamped`, if it only marks stamps.
 
-In a *fan-out*, every process gets every message. Its inbox also marks dead letters, so there a mark alone does not
-prove a commit.
+The inbox of a fan-out also marks dead letters, so there a mark alone does not prove a commit.
 
 The dead-letter handler runs whenever the inbox cannot tell whether the message has committed:
 

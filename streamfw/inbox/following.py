@@ -1,12 +1,11 @@
-"""Reduces an inbox's queries to its store when every process gets every message (a *fan-out*).
+"""Reduces an inbox's queries to its store in a fan-out.
 
-An inbox lets each message be handled once. It stores a *mark* for a handled message, and may first store a *claim*
-while a handler works on it. In a fan-out, all processes would query the store about each message at the same moment,
-and all but one in vain. A process *wins* a message if it gets to handle it, and otherwise *loses* it.
+In a fan-out, all processes would query the store about each message at the same moment, and all but one in vain. A
+process *wins* a message if it gets to handle it, and otherwise *loses* it.
 
 So a process that has lost several messages in a row *follows*: its source reads later and more at a time, and one
-statement queries which of the waiting messages are already *taken* (marked or claimed). The other messages are claimed
-as usual, so a follower takes what a busy or dead process leaves. A process that wins a message stops following.
+statement queries which of the waiting messages are already taken. The other messages are claimed as usual, so a
+follower takes what a busy or dead process leaves. A process that wins a message stops following.
 
 Processes that work on a backlog together would all try the same next messages, and advance no faster than one. So a
 follower that loses a claim backs off for a random time, which grows with the load of the store, and queries again.
@@ -14,8 +13,8 @@ follower that loses a claim backs off for a random time, which grows with the lo
 Only a stored mark lets a message pass unhandled. So a wrong guess costs time, and never a message.
 
 A dead letter or a dropped message gets a mark too, or each other process would try it again. The source has that mark
-written after the dead letter is stored. Later messages of its *lane* (its key or partition) wait for that mark, so that
-no process handles the message after them.
+written after the dead letter is stored. Later messages of its lane wait for that mark, so that no process handles the
+message after them.
 """
 
 from __future__ import annotations

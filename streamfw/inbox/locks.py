@@ -1,6 +1,6 @@
 """Locks on message ids, which keep the copies of a message from running at the same time in one process.
 
-An inbox skips a message if the store has a *mark* for its id. But the mark is written only after a success. So two
+An inbox skips a message if the store has a mark for its id. But the mark is written only after a success. So two
 workers of one process could both find no mark for two copies, and handle both. To prevent that, the inbox locks the id
 until the message's result is final.
 

@@ -1,8 +1,7 @@
 """Builds the ids of the inbox's marks, so that different messages with the same message id are told apart.
 
-A *mark* records that a message was handled. The store has one row for each subscriber and message id, with a set of
-*tags*, which are 64-bit hashes. Every tag includes the app and the broker. A `MarkId` is the message id plus these
-fields:
+The store has one row for each subscriber and message id, with a set of tags. Every tag includes the app and the broker.
+A `MarkId` is the message id plus these fields:
 
 - `tag` is written, and a mark with it means that the message is handled.
 - `content` is only written, so that later copies can find it.

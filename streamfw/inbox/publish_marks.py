@@ -3,10 +3,10 @@
 The relay of an outbox and `Tracked` send a message again if they do not know that it has arrived. The message id cannot
 identify such a copy, because a publisher may give one id to several messages. So these senders add two random headers:
 
-- The *stamp* identifies one *publish*. It is made when the message is stored, so all copies have the same stamp.
+- The stamp is made when the message is stored, so all copies have the same stamp.
 - The *label* identifies one *send*. Each try to send the message gets a new label.
 
-A handler whose transaction also settles its message writes a *mark* for the stamp and the label in that transaction;
+A handler whose transaction also settles its message writes a mark for the stamp and the label in that transaction;
 see `once_per_publish`. The marks are rows of the inbox's table. A message without a stamp costs no statement.
 
 A message is skipped only if its stamp is marked and its label is not. The same label means that something else has

@@ -1,7 +1,6 @@
 """The state that the subscribers of one inbox share while the app runs.
 
-An inbox skips duplicates. It stores a *mark* for each handled message, and in the mode "claim" also a *claim* while a
-handler works on it. `Inbox` creates this state, and fills in the store when the app starts.
+`Inbox` creates this state, and fills in the store when the app starts.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Makes a message wait while it cannot get the mark that keeps its writes from being stored twice.
 
-A *mark* is the stored record that a message was handled. Only an operator or a deploy can end such a wait. So the wait
-uses no attempts, and the subscriber's health names the remedy meanwhile.
+Only an operator or a deploy can end such a wait. So the wait uses no attempts, and the subscriber's health names the
+remedy meanwhile.
 """
 
 from __future__ import annotations

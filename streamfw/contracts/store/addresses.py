@@ -1,8 +1,8 @@
 """The broker addresses under which a store keeps delayed and unique messages; see `streamfw.outbox.addresses`.
 
-Such messages wait in a database, the store, filed under the address (URL) of their broker. A *relay* forwards them when
-they are due. If the broker's URL changes, the app must still find the messages under its former address. So the store
-keeps a list of the addresses that apps have used.
+Such messages wait in the store, filed under the address (URL) of their broker. A relay forwards them when they are due.
+If the broker's URL changes, the app must still find the messages under its former address. So the store keeps a list of
+the addresses that apps have used.
 """
 
 from __future__ import annotations

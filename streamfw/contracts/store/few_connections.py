@@ -2,7 +2,7 @@
 
 An app without handlers, such as a web process, tells each connection that has the contract `FewConnections` what it is
 used for. The connection can then keep its pool small. streamfw's own short transactions go through `own_transaction`,
-so that they can take turns on few sessions.
+so that they can share few sessions.
 """
 
 from __future__ import annotations

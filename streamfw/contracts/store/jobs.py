@@ -1,12 +1,12 @@
 """The contract of a store for the records of jobs; see `streamfw.jobs`.
 
-A *job* is a message whose state, progress and result are kept in a row, its `Record`. Records expire `keep` seconds
-after their last write, unless they are *retained*.
+A `Record` keeps a job's state, progress and result. Records expire `keep` seconds after their last write, unless they
+are *retained*.
 
-A *set* is a batch of jobs, its *members*, whose records have the set's key as their `tag`. A set has a record too, and
-all these records are retained while it runs. When every member has ended (`Records.complete`), the set's *final
-message* is published. Then the set is either *closed*, which starts the expiry at once, or *sealed* and later
-*released*, which keeps the records until the final message has ended too.
+The records of a set's members have the set's key as their `tag`. A set has a record too, and all these records are
+retained while it runs. When every member has ended (`Records.complete`), the set's final message is published. Then
+the set is either *closed*, which starts the expiry at once, or sealed and later *released*, which keeps the records
+until the final message has ended too.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Record(msgspec.Struct, gc=False):
     - `round`: rises when a job goes on after its end, as a requeued dead letter does.
     - `owner`: the group that wrote the record.
     - `tag`: joins records, such as the members of a set.
-    - `keep`: seconds from a write until the record may be removed. None: the record is *retained* until `close` or
+    - `keep`: seconds from a write until the record may be removed. None: the record is retained until `close` or
       `release`.
     - `created`, `changed`, `age`: set by the store. Seconds since 1970, and since the last change.
     - `history`, `input`: see `Records.detailed`. None leaves the stored value as it is.

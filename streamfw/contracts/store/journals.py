@@ -1,12 +1,12 @@
 """The contract of a store through which many processes agree on which of them handles which message of a log.
 
 A log such as a Kafka topic cannot hand out single messages. With `Shared`, the workers of many processes claim single
-messages of it all the same. The processes of a consumer group coordinate through a *journal*: a sequence of numbered
-rows in a database, the store.
+messages of it all the same. The processes of a consumer group coordinate through a journal, which the store keeps as
+numbered rows.
 
-Each process has a *reader* of the journal, which appends the process's claims and settlements as rows. Each reader also
-keeps a copy of the group's state, and applies the rows to that copy. All readers apply the same rows in the same order,
-so they reach the same state. A *snapshot* is that state after some row. It lets the store delete older rows.
+Each process's reader appends its claims and settlements as rows. Each reader also keeps a copy of the group's state,
+and applies the rows to that copy. All readers apply the same rows in the same order, so they reach the same state. A
+*snapshot* is that state after some row. It lets the store delete older rows.
 
 All I/O raises `BrokerError`. Its subclass `Removed`, in `streamfw.contracts.logs`, means here that the journal does not
 exist.

@@ -1,15 +1,14 @@
-"""The marks of handled messages, which a store (a database) keeps for the inbox.
+"""The marks of handled messages, which a store keeps for the inbox.
 
-The inbox deduplicates messages. A *mark* records that a consumer has handled a message, so that the inbox can skip a
-duplicate. A store supports two ways of working:
+A store supports two ways of working:
 
 - `Marks.add` writes the mark, usually in the handler's own transaction.
 - `Marks.claim` takes a lease on the message before its handler runs. `finish` then turns that claim into a mark, and
   `release` removes it.
 
 One message id can belong to different messages, as when an id is made from an offset, and the topic is recreated. So a
-mark also has *tags*, which are hashes that tell those messages apart. `MarkId` has the rules, and
-`streamfw.inbox.mark_ids` computes the tags.
+mark also has tags, which tell those messages apart. `MarkId` has the rules, and `streamfw.inbox.mark_ids` computes the
+tags.
 """
 
 from __future__ import annotations
@@ -74,7 +73,7 @@ class MarkId(str):
 
 
 class Marks(ABC):
-    """The stored marks, by consumer and message id. A *claim* is a mark of unfinished work, which expires.
+    """The stored marks, by consumer and message id. A claim is stored as a mark of unfinished work, which expires.
 
     An id may be a `MarkId`, whose tags a store must keep and compare. `MarkId.of` converts the others.
     """

@@ -1,8 +1,7 @@
 """The contracts of a store whose outbox is more than a plain queue.
 
-An outbox holds the messages that a transaction publishes, until a *relay* forwards them to their broker. The store is
-the database that has the outbox. By default the relay reads it as an ordinary queue. `OutboxSources` lets the store
-choose another way to read. `Emitting` writes the messages into the database's write-ahead log instead of a table.
+By default the relay reads the outbox as an ordinary queue. `OutboxSources` lets the store choose another way to read.
+`Emitting` writes the messages into the database's write-ahead log instead of a table.
 """
 
 from __future__ import annotations

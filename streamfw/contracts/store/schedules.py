@@ -1,7 +1,7 @@
 """The contract of a store for periodic work.
 
-Every process of an app runs the same schedules, but each run, a *firing*, must be published only once. So a database
-stores the time of each schedule's last firing, and `fire` advances that time by compare-and-set.
+Every process of an app runs the same schedules, but each firing must be published only once. So a database stores the
+time of each schedule's last firing, and `fire` advances that time by compare-and-set.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A message that is not acknowledged in time becomes *due*, so that `Tracked` can publish it again.
 
 `Tracked` gives at-least-once delivery on a broker that may lose messages. It stores a copy of each published message in
-a database, the store, and the consumer deletes the copy when it has handled the message.
+the store, and the consumer deletes the copy when it has handled the message.
 """
 
 from __future__ import annotations

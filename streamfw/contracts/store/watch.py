@@ -5,8 +5,7 @@ driver and ORM reports those statements to the transaction's `StatementWatch`, w
 
 - It refuses a statement after the transaction or the handler has ended, because that statement would commit by itself
   or join another message's transaction.
-- It follows the handler's savepoints, so that a rollback to one also undoes the publishes and *steps* made since. A
-  step is work that the handler has registered to run after the transaction.
+- It follows the handler's savepoints, so that a rollback to one also undoes the publishes and steps made since.
 - It tells whether a statement waits for the server. `SilenceCheck` uses that to detect dead connections.
 
 Whether a transaction is open, or may commit, is left to the database. Only savepoints and harmless commits are

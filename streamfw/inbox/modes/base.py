@@ -1,12 +1,11 @@
-"""The steps that all modes of the inbox share. The inbox is middleware that skips messages which were handled before.
+"""The steps that all modes of the inbox share.
 
-A *mark* is the stored record that a message was handled. For each message or batch, `BaseMode.call` does this:
+For each message or batch, `BaseMode.call` does this:
 
 - It locks the ids in this process, so that no copy runs at the same time.
 - It asks the store which ids are new (`find_new`).
 - It calls the handler without the duplicates.
-- When it is final which messages have succeeded (the *verdict*; see `after_verdict.py`), it calls `finish` and unlocks
-  the ids.
+- When the verdict is final (see `after_verdict.py`), it calls `finish` and unlocks the ids.
 
 The modes differ in `find_new` and `finish`, that is, in when they write the mark. The `follower` matters only if every
 process gets every message. It saves queries then, and has failed messages marked too.

@@ -1,8 +1,7 @@
 """The inbox's mode "claim": claims a message's id before the handler, and marks it as handled after a final success.
 
-A *claim* is an entry in the store which says that one process works on the message. A *mark* says that the message was
-handled. So no two processes work on one message at the same time. `Inbox` renews the claims, which expire if the
-process dies.
+The claim is an entry in the store, so no two processes work on one message at the same time. `Inbox` renews the claims,
+which expire if the process dies.
 
 The `follower` caches the store's answers, which matters only if every process gets every message.
 """
@@ -28,7 +27,7 @@ from .base import BaseMode
 class ClaimMode(BaseMode):
     """An inbox that claims ids.
 
-    The store replies with the ids that are *taken*: 0 for a mark, or the seconds left of another process's claim.
+    The store replies with the ids that are taken: 0 for a mark, or the seconds left of another process's claim.
     """
 
     guarantee = "one process at a time handles a message, and again only if it dies before the inbox records it"

@@ -1,7 +1,7 @@
 """The inbox's mode "done": looks for a message's mark before the handler, and writes it when the success is final.
 
-A *mark* is the stored record that a message was handled. This mode is the simplest, and has two gaps. If the process
-dies between the handler and the mark, the handler runs again. And two processes can handle copies at once.
+This mode is the simplest, and has two gaps. If the process dies between the handler and the mark, the handler runs
+again. And two processes can handle copies at once.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""The transactional inbox. A *mark* records that a message was handled. Here it is a row of the handler's transaction,
-so the handler's writes happen once.
+"""The transactional inbox. Its mark is a row of the handler's transaction, so the handler's writes happen once.
 
     BEGIN
     insert the mark (group/name, message id)    If it exists, the message is a duplicate, and the handler is skipped.

@@ -1,7 +1,6 @@
 """Finds handlers that could run, but would then lose messages, or accept those that they are meant to reject.
 
-Each check yields the texts of its refusals; see `Findings`. A *rule* is an entry of ``on_error=``, which maps a type of
-exception to an outcome or to a function.
+Each check yields the texts of its refusals; see `Findings`.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 A correct program can look the same, so these are only warnings. `handler_refusals` has the cases that are certain.
 
-Each check yields the texts of its warnings, and `handler_warnings` runs all of them when the app is built. A *rule* is
-an entry of ``on_error=``, which maps a type of exception to an outcome or to a function.
+Each check yields the texts of its warnings, and `handler_warnings` runs all of them when the app is built.
 """
 
 from __future__ import annotations

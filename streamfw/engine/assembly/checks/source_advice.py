@@ -3,7 +3,7 @@
 There are two cases: a name with a wildcard that the broker takes literally, and a source object of another library.
 
 For example, ``@subscriber("orders.*")`` looks like a pattern, but most brokers read it as one name. And FastStream's
-``RabbitQueue`` has the same class name as streamfw's. A *mistake* is the text of an error that the build reports.
+``RabbitQueue`` has the same class name as streamfw's.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Checks the options of a `Switch`, a subscriber with one handler (*case*) per message type.
+"""Checks the options of a `Switch`.
 
 Each case is also checked like any other handler, elsewhere.
 
-The switch finds the type of a message by its option ``by=``, and passes a type without a case to ``otherwise=``. A
-*mistake* is the text of an error that the build reports.
+The switch finds the type of a message by its option ``by=``, and passes a type without a case to ``otherwise=``.
 """
 
 from __future__ import annotations
