@@ -18,7 +18,7 @@ import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscription
 from streamfw.brokerkit.secrets import Password
-from streamfw.contracts.routing import DeclaredTarget
+from streamfw.contracts.routing import DeclaredObject
 from streamfw.message import Outgoing
 from streamfw.util.addresses import address
 from streamfw_rabbit.amqp.channel import Properties
@@ -190,13 +190,13 @@ class RabbitBroker(Broker):
         """See `Broker.mistakes`."""
         return subscription_mistakes(subscription, self._settings)
 
-    def _add_target(self, target: DeclaredTarget) -> str | None:
-        """See `DeclaresTargets`. Remember a publisher's exchange, and return what is wrong with it, or None."""
-        if not isinstance(target, Exchange):
-            return f"{type(target).__name__} is no Exchange of RabbitBroker"
-        if target not in self._exchanges:
-            self._exchanges.append(target)
-        return "; ".join(binding_mistakes(Binding(target))) or None
+    def _add_declared(self, declared: DeclaredObject) -> str | None:
+        """See `DeclaresObjects`. Remember a publisher's exchange, and return what is wrong with it, or None."""
+        if not isinstance(declared, Exchange):
+            return f"{type(declared).__name__} is no Exchange of RabbitBroker"
+        if declared not in self._exchanges:
+            self._exchanges.append(declared)
+        return "; ".join(binding_mistakes(Binding(declared))) or None
 
     def address(self) -> str:
         """See `Broker.address`. The TLS port 5671 is given as 5672, because both lead to the same server."""

@@ -39,10 +39,10 @@ class _DocumentDiff:
         """Yield the breaking changes for each queue or topic of the old document, with the services that
         they affect.
         """
-        for (action, broker, name), old_operations in sorted(self._old.operations_by_target.items()):
+        for (action, broker, name), old_operations in sorted(self._old.operations_by_destination.items()):
             sent = action == "send"
             new_operations = (
-                self._new.operations_by_target.get((action, broker, name))
+                self._new.operations_by_destination.get((action, broker, name))
                 if sent
                 else self._new.subscribers(broker, name)
             )

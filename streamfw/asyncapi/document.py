@@ -189,14 +189,14 @@ class _DocumentBuilder:
 
     def _published_types(self) -> dict[tuple[str, str], list[object]]:
         """Return the types that the app publishes, by broker and name."""
-        types_by_target: defaultdict[tuple[str, str], list[object]] = defaultdict(list)
+        types_by_destination: defaultdict[tuple[str, str], list[object]] = defaultdict(list)
         handlers = [
             (subscriber, *handler) for subscriber in self._subscribers for handler in _sorted_handlers(subscriber)
         ]
         for subscriber, declaration, compiled in handlers:
             # The publishers that the handler takes as parameters.
             for target, annotation in compiled.publishers.values():
-                types_by_target[subscriber.destination_of(target)] += union_members(
+                types_by_destination[subscriber.destination_of(target)] += union_members(
                     annotation or _payload_type_of(target) or Any
                 )
             # The handler's return value, with the option `publishes`.
@@ -204,15 +204,15 @@ class _DocumentBuilder:
                 annotations = [
                     annotation for annotation in return_types(declaration.handler) if annotation is not type(None)
                 ]
-                types_by_target[subscriber.destination_of(publishes)] += (
+                types_by_destination[subscriber.destination_of(publishes)] += (
                     union_members(_payload_type_of(publishes) or Any) if annotations == [Any] else annotations
                 )
         # The app's own `Publisher` objects.
         for publisher in sorted(self._built.publishers, key=lambda publisher: repr(_payload_type_of(publisher))):
-            types_by_target[self._built.place_of(publisher)] += (
+            types_by_destination[self._built.place_of(publisher)] += (
                 union_members(annotation) if (annotation := _payload_type_of(publisher)) else ()
             )
-        return {target: annotations or [Any] for target, annotations in types_by_target.items()}
+        return {place: annotations or [Any] for place, annotations in types_by_destination.items()}
 
     def _add_send_operation(self, broker: str, name: str, annotations: Sequence[object]) -> None:
         channel = self._channel_key(broker, name)

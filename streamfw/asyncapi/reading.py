@@ -130,7 +130,7 @@ class _Root(msgspec.Struct, rename="camel"):
 class Document:
     """A validated AsyncAPI document. Raises `DocumentError`.
 
-    `operations_by_target` has its operations by action, broker, and the name of the queue or topic.
+    `operations_by_destination` has its operations by action, broker, and the name of the queue or topic.
     """
 
     def __init__(self, raw: object) -> None:
@@ -139,14 +139,14 @@ class Document:
         if not str(raw["asyncapi"]).startswith("3."):
             raise DocumentError(f"it has version {str(raw['asyncapi'])[:20]!r} of AsyncAPI, and version 3 is needed")
         self._raw = raw
-        self._targets: dict[tuple[str, type], _Node] = {}  # resolved references, by their text and the expected class
+        self._nodes: dict[tuple[str, type], _Node] = {}  # resolved references, by their text and the expected class
         try:
             root = msgspec.convert(raw, _Root)
         except msgspec.ValidationError as error:
             raise DocumentError(str(error)) from None
         self.content_type = root.default_content_type
         self._check_references(root.operations)
-        self.operations_by_target: dict[tuple[str, str, str], list[Operation]] = {}
+        self.operations_by_destination: dict[tuple[str, str, str], list[Operation]] = {}
         for key, entry in root.operations.items():
             operation = self.resolved(entry)
             if operation.action is None or operation.channel is None:
@@ -155,12 +155,12 @@ class Document:
             name = channel.address or channel.name or channel.pattern or key
             # The last part of a server reference, ``#/servers/<name>``, is the broker's name.
             for broker in [(server.ref or "").rpartition("/")[2] for server in channel.servers] or ["default"]:
-                self.operations_by_target.setdefault((operation.action, broker, name), []).append(operation)
+                self.operations_by_destination.setdefault((operation.action, broker, name), []).append(operation)
 
     def subscribers(self, broker: str, name: str) -> list[Operation]:
         """Return the operations that receive the messages of a name, also by a pattern."""
-        receivers = list(self.operations_by_target.get(("receive", broker, name), ()))
-        for (action, its_broker, its_name), operations in self.operations_by_target.items():
+        receivers = list(self.operations_by_destination.get(("receive", broker, name), ()))
+        for (action, its_broker, its_name), operations in self.operations_by_destination.items():
             if (action, its_broker) == ("receive", broker) and its_name != name:
                 receivers += [
                     operation
@@ -189,7 +189,7 @@ class Document:
 
     def _look_up[P: _Node](self, ref: str, cls: type[P]) -> P:
         """Return the node at a JSON pointer within the document, converted to `cls`."""
-        if isinstance(cached := self._targets.get((ref, cls)), cls):
+        if isinstance(cached := self._nodes.get((ref, cls)), cls):
             return cached
         if not ref.startswith("#/"):
             raise DocumentError(f"the reference {ref!r} leads out of the document; bundle it into one file")
@@ -200,11 +200,11 @@ class Document:
                 raise DocumentError(f"the reference {ref!r} leads nowhere; is the file complete?")
             value = value[segment]
         try:
-            target = msgspec.convert(value, cls)
-            self._targets[ref, cls] = target
+            node = msgspec.convert(value, cls)
+            self._nodes[ref, cls] = node
         except msgspec.ValidationError as error:
             raise DocumentError(f"in {ref!r}: {error}") from None
-        return target
+        return node
 
     def _check_references(self, start: object) -> None:
         """Resolve every reference once, so that a damaged document is refused even where nothing is compared."""

@@ -1,6 +1,6 @@
 """Publishing to a broker that routes messages, as RabbitMQ's exchanges do.
 
-`routing_key_of` chooses the routing key of a message. `DeclaredTarget` and `DeclaresTargets` let a `Publisher` name an
+`routing_key_of` chooses the routing key of a message. `DeclaredObject` and `DeclaresObjects` let a `Publisher` name an
 object such as an exchange, which the broker then declares when the app starts. An `IndirectSource` says whether its own
 name leads to it.
 """
@@ -39,7 +39,7 @@ def routing_key_of(name: str, key: str | None, headers: Headers) -> str:
 
 
 @runtime_checkable
-class DeclaredTarget(Protocol):
+class DeclaredObject(Protocol):
     """An object that a `Publisher` takes instead of a name, such as an exchange."""
 
     @property
@@ -47,11 +47,11 @@ class DeclaredTarget(Protocol):
 
 
 @runtime_checkable
-class DeclaresTargets(Protocol):
-    """A broker that declares each `DeclaredTarget` when an app starts. Other brokers use only the targets' names."""
+class DeclaresObjects(Protocol):
+    """A broker that declares each `DeclaredObject` when an app starts. Other brokers use only the objects' names."""
 
-    def _add_target(self, target: DeclaredTarget) -> str | None:
-        """Register a target while the app is built. Return an error text if the target is invalid, and else None."""
+    def _add_declared(self, declared: DeclaredObject) -> str | None:
+        """Register an object while the app is built. Return an error text if it is invalid, and else None."""
 
 
 @runtime_checkable

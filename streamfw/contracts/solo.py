@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Protocol
 
 
-class SoloMember(Protocol):
+class SoloPump(Protocol):
     """A pump, as the other pumps of its app see it."""
 
     def pause_for_solo(self) -> None:
@@ -58,21 +58,21 @@ class Solo:
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
         self._has_left = asyncio.Event()
-        self._members: list[SoloMember] = []
+        self._pumps: list[SoloPump] = []
         self.owner: object | None = None
         self.alone: IsolatedSuspects | None = None
         self.reason = ""
         self._long_runners: dict[int, object] = {}  # the deliveries of `note_long_runners`, by their `id`
 
-    def join(self, member: SoloMember) -> None:
+    def join(self, pump: SoloPump) -> None:
         """Add a pump whose source is open."""
-        self._members.append(member)
-        if self.holds(member):  # another pump runs alone already
-            member.pause_for_solo()
+        self._pumps.append(pump)
+        if self.holds(pump):  # another pump runs alone already
+            pump.pause_for_solo()
 
-    def quit(self, member: SoloMember) -> None:
+    def quit(self, pump: SoloPump) -> None:
         """Remove a pump whose handlers have ended."""
-        self._members = [other for other in self._members if other is not member]
+        self._pumps = [other for other in self._pumps if other is not pump]
 
     async def enter(self, pump: object, patience: float | Callable[[], float], reason: str = "") -> bool:
         """Stop the handlers of all other pumps, until `leave`. Return False if some still run after `patience` seconds.
@@ -87,13 +87,13 @@ class Solo:
         self.owner = pump
         self.reason = reason or "a message that may have killed its process runs apart"
         try:
-            others = [member for member in self._members if member is not pump]
+            others = [other for other in self._pumps if other is not pump]
             self.keep_retries_waiting()
-            for member in others:
-                member.pause_for_solo()
+            for other in others:
+                other.pause_for_solo()
             seconds = patience() if callable(patience) else patience
-            all_ended = all(await asyncio.gather(*(member.quiesce(seconds) for member in others)))
-            await asyncio.gather(*(member.commit_finished() for member in self._members))
+            all_ended = all(await asyncio.gather(*(other.quiesce(seconds) for other in others)))
+            await asyncio.gather(*(joined.commit_finished() for joined in self._pumps))
         except BaseException:
             self.leave()
             raise
@@ -101,21 +101,21 @@ class Solo:
 
     def keep_retries_waiting(self) -> None:
         """Keep the retries that wait in the entered pump from starting, until `leave`."""
-        for member in self._members:
-            if member is self.owner:
-                member.freeze_retries()
+        for pump in self._pumps:
+            if pump is self.owner:
+                pump.freeze_retries()
 
     def note_long_runners(self) -> None:
         """Remember the handlers that run now. A source calls this after it has waited for them in vain.
 
         `has_long_runner` then tells whether any of them still runs.
         """
-        self._long_runners = {id(delivery): delivery for member in self._members for delivery in member.at_work()}
+        self._long_runners = {id(delivery): delivery for pump in self._pumps for delivery in pump.at_work()}
 
     @property
     def has_long_runner(self) -> bool:
         """Whether one of the handlers of `note_long_runners` still runs."""
-        at_work = {id(delivery) for member in self._members for delivery in member.at_work()}
+        at_work = {id(delivery) for pump in self._pumps for delivery in pump.at_work()}
         self._long_runners = {key: delivery for key, delivery in self._long_runners.items() if key in at_work}
         return bool(self._long_runners)
 
@@ -139,6 +139,6 @@ class Solo:
         self.owner = None
         self.alone = None
         self._has_left.set()
-        for member in self._members:
-            member.resume_after_solo()
+        for pump in self._pumps:
+            pump.resume_after_solo()
         self._lock.release()

@@ -77,7 +77,7 @@ def once_per_publish(call: Call, subscriber: UsingSubscriber, marks: Callable[[]
 
     def call_once(message: Message | MessageBatch) -> Awaitable[object]:
         if isinstance(message, MessageBatch):
-            if any(_may_have_stamp(member) for member in message.messages):
+            if any(_may_have_stamp(item) for item in message.messages):
                 return stamped.call(message, message.messages)
         elif message.raw_headers is not None and _may_have_stamp(message):  # The first test saves a call.
             return stamped.call(message, [message])

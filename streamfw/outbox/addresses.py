@@ -87,15 +87,15 @@ class BrokerAddresses:
             relays = ()
             self._is_registered = True  # registering would be refused too
         served = [
-            relay.target
+            relay.address
             for relay in relays
-            if relay.target and serves(self._own_relay, Origin(relay.app, relay.target))
+            if relay.address and serves(self._own_relay, Origin(relay.app, relay.address))
         ]
         running = [
-            relay.target for relay in relays if relay.alive and same_broker(relay.target, self._own_relay.target)
+            relay.address for relay in relays if relay.alive and same_broker(relay.address, self._own_relay.target)
         ]
         # An app with the servers a and b may have stored a key under a, which an app with b alone must find.
-        linked = [relay.target for relay in relays if any(same_broker(relay.target, other) for other in served)]
+        linked = [relay.address for relay in relays if any(same_broker(relay.address, other) for other in served)]
         self.known = list(dict.fromkeys([*self._derived, *served, *linked]))
         self.for_new_keys = running[0] if running else self._own_relay.target
         self._is_registered = self._is_registered or self._own_relay.target in served

@@ -71,9 +71,9 @@ class PostgresAddresses(StoredAddresses):
         text = await self._fetch_if_permitted("relay", "select", _USED_ADDRESSES, [queue, address_list_name(queue)])
         return msgspec.json.decode(cast(str, text), type=list[UsedAddress])
 
-    async def note(self, queue: str, app: str, target: str) -> None:
+    async def note(self, queue: str, app: str, address: str) -> None:
         """See `StoredAddresses.note`."""
-        await self._fetch_if_permitted("relay", "insert", _INSERT_ADDRESS, address_list_name(queue), app, target)
+        await self._fetch_if_permitted("relay", "insert", _INSERT_ADDRESS, address_list_name(queue), app, address)
 
     async def latest_key(self, keys: Sequence[tuple[str, str]]) -> int | None:
         """See `StoredAddresses.latest_key`."""

@@ -57,10 +57,10 @@ class SqlAddresses(StoredAddresses):
 
         return await self._read(work)
 
-    async def note(self, queue: str, app: str, target: str) -> None:
-        """Store that `app` sends to `target` through this queue, unless that is stored already."""
+    async def note(self, queue: str, app: str, address: str) -> None:
+        """Store that `app` sends to `address` through this queue, unless that is stored already."""
         name = address_list_name(queue)
-        values = [as_key("\0".join([name, app, target])), name, msgspec.json.encode(KnownRelay(app, target))]
+        values = [as_key("\0".join([name, app, address])), name, msgspec.json.encode(KnownRelay(app, address))]
         # The columns are id, queue, relay, consumer, since and alive_until. The zeros make it a relay that never ran.
         sql = f"insert into streamfw_relay values (?, ?, ?, 0, 0, 0) {self._dialect.on_conflict(['id'])}"
         await self._write(lambda session: session.run(sql, values))

@@ -15,11 +15,11 @@ from typing import NamedTuple
 class UsedAddress(NamedTuple):
     """The address that an app has or had for its broker.
 
-    `target` is that address. `alive` says that a relay for it runs.
+    `alive` says that a relay for it runs.
     """
 
     app: str
-    target: str
+    address: str
     alive: bool
 
 
@@ -40,7 +40,7 @@ class StoredAddresses(ABC):
         """Return the addresses of all relays and the addresses that `note` has added, the oldest first."""
 
     @abstractmethod
-    async def note(self, queue: str, app: str, target: str) -> None:
+    async def note(self, queue: str, app: str, address: str) -> None:
         """Add an address, unless it is there."""
 
     @abstractmethod

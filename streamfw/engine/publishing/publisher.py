@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Unpack, get_args, overload
 from uuid import UUID
 
 from streamfw.brokerkit.own_tables.options import QueueTable
-from streamfw.contracts.routing import DeclaredTarget
+from streamfw.contracts.routing import DeclaredObject
 from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.message import IfWaiting, Placed
@@ -74,7 +74,7 @@ class Publisher[T]:
     @overload
     def __init__(
         self,
-        name: str | QueueTable | DeclaredTarget,
+        name: str | QueueTable | DeclaredObject,
         *,
         broker: str | None = None,
         requests: bool = False,
@@ -88,7 +88,7 @@ class Publisher[T]:
     ) -> None: ...
     def __init__(
         self,
-        name: str | QueueTable | DeclaredTarget | AnyHandler,
+        name: str | QueueTable | DeclaredObject | AnyHandler,
         *,
         broker: str | None = None,
         requests: bool = False,
@@ -100,8 +100,8 @@ class Publisher[T]:
                 raise ValueError(f"Publisher({name_of(name)}): a handler has its own broker, so remove broker=")
             self._handler = name
             name = name_of(name)  # until the build calls `_use_queue`
-        self._declared: DeclaredTarget | None = None  # an object that the broker must declare, such as an exchange
-        if isinstance(name, DeclaredTarget):
+        self._declared: DeclaredObject | None = None  # an object that the broker must declare, such as an exchange
+        if isinstance(name, DeclaredObject):
             self._declared = name
             name = name._published_name
         self.table = name if isinstance(name, QueueTable) else None

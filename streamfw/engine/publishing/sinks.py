@@ -43,7 +43,7 @@ class AwaitedConnection:
         return await connection.publish(messages)
 
 
-PublishTarget: TypeAlias = Connection | UnitOfWork | AwaitedConnection
+Sink: TypeAlias = Connection | UnitOfWork | AwaitedConnection
 
 
 class SinkChooser:
@@ -61,7 +61,7 @@ class SinkChooser:
         self.connection = connection
         self.joins_handlers = destination.capabilities.publishing_transactions or destination.outbox is not None
 
-    def sink_of(self, message: Outgoing) -> PublishTarget:
+    def sink_of(self, message: Outgoing) -> Sink:
         """Return the first of these sinks that applies to the message:
 
         1. the caller's transaction, given with ``using=``;

@@ -33,7 +33,7 @@ from streamfw.vocabulary.middleware import NextPublish, PublishMiddleware, compo
 from streamfw.vocabulary.passed_on_headers import without_added_steering
 
 from .destination import Destination
-from .sinks import AwaitedConnection, PublishTarget, SinkChooser
+from .sinks import AwaitedConnection, Sink, SinkChooser
 from .unroutable import resolve_all_unroutable, resolve_unroutable
 
 FEW_MESSAGES = 100
@@ -150,7 +150,7 @@ class Transmitter:
         if self._reachability.publish_error is not None and message.using is None:
             self._reachability.record_publish_success()
 
-    def _record_accepted(self, message: Outgoing, sink: PublishTarget, refusals_before: int) -> None:
+    def _record_accepted(self, message: Outgoing, sink: Sink, refusals_before: int) -> None:
         """Record that a name accepts messages again, if the broker itself has taken this one.
 
         A message that waits in an outbox, or for its delay, does not show that its queue has capacity.
@@ -168,7 +168,7 @@ class Transmitter:
                 message_id=message.message_id,
             )
 
-    def _check_and_route(self, message: Outgoing) -> PublishTarget:
+    def _check_and_route(self, message: Outgoing) -> Sink:
         """Check a message, and return its sink. A plain message skips the calls whose result is known."""
         if self._strict_names:
             message.kept = False
@@ -178,7 +178,7 @@ class Transmitter:
 
         # The quick way through `SinkChooser.sink_of`: it is asked only if the sink may not be the connection.
         if message.using is not None:
-            caller_unit: PublishTarget = message.using
+            caller_unit: Sink = message.using
             return caller_unit
         in_unit = self._sinks.joins_handlers and CURRENT_UNIT.get(None) is not None
         may_be_away = self._may_be_away or self._reachability.startup_gate is not None

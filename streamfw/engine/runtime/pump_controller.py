@@ -29,7 +29,7 @@ COMMIT_TIMEOUT_SECONDS = 5.0  # how long `commit_finished` waits for the source
 
 
 class PumpController:
-    """Implements `PumpControl` and `SoloMember`. These two protocols describe the methods.
+    """Implements `PumpControl` and `SoloPump`. These two protocols describe the methods.
 
     One object implements both, because a source identifies its pump to `Solo` by passing `Subscription.pump`.
     """

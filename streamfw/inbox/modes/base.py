@@ -40,7 +40,7 @@ from streamfw.unit_of_work import add_step
 from streamfw.vocabulary.middleware import Next
 
 # Seconds until the next try, while an earlier message of the same key waits for its mark.
-_HELD_BACK_RETRY_SECONDS: Final = 0.1
+_BLOCKED_RETRY_SECONDS: Final = 0.1
 
 
 class BaseMode(ABC):
@@ -90,7 +90,7 @@ class BaseMode(ABC):
             return await call_next(message_or_batch)
         # An earlier failed message of the key is not marked yet.
         if self.follower.unmarked and self.follower.holds_back(messages):
-            raise Retry(after=_HELD_BACK_RETRY_SECONDS, counted=False)
+            raise Retry(after=_BLOCKED_RETRY_SECONDS, counted=False)
 
         # A transaction that several messages share may wait only briefly for a lock.
         is_shared = message_or_batch.unit is not None and message_or_batch.unit.terms.shared

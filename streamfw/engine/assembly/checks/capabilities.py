@@ -26,7 +26,7 @@ _ALLOWED_VALUES: Final = {
     "settlement": ("immediate", "grouped", "positional", "sent"),
     "attempts": ("durable", "process"),
 }
-_ALLOWED_SET_MEMBERS: Final = {"ordered_by": ("key", "partition"), "limits": ("group", "key")}
+_ALLOWED_SET_ITEMS: Final = {"ordered_by": ("key", "partition"), "limits": ("group", "key")}
 _NOT_NEGATIVE: Final = ("retry_after", "longest_pause", "delay", "prefetch", "max_body")
 # A capability -> the one without which it has no effect.
 _PREREQUISITES: Final = {"release_keys": "release", "overtaking": "retry"}
@@ -102,9 +102,9 @@ def _contradictions(capabilities: Capabilities) -> Iterator[str]:
     for name, choices in _ALLOWED_VALUES.items():
         if (value := getattr(capabilities, name)) not in choices:
             yield f"{name}={value!r}, which is none of {', '.join(choices)}"
-    for name, members in _ALLOWED_SET_MEMBERS.items():
-        if not set(value := getattr(capabilities, name)) <= set(members):
-            yield f"{name}={value!r}, which is no set of {' and '.join(members)}"
+    for name, items in _ALLOWED_SET_ITEMS.items():
+        if not set(value := getattr(capabilities, name)) <= set(items):
+            yield f"{name}={value!r}, which is no set of {' and '.join(items)}"
     for name in _NOT_NEGATIVE:
         if (value := getattr(capabilities, name)) is not None and not value >= 0:  # written so that NaN fails too
             yield f"{name}={value!r}, which must be 0 or more"

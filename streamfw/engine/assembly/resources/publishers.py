@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from streamfw.brokerkit.own_tables.options import QueueTable
-from streamfw.contracts.routing import DeclaresTargets
+from streamfw.contracts.routing import DeclaresObjects
 from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.engine.assembly.enum_names import with_plain_fields
 from streamfw.engine.assembly.findings import Findings
@@ -113,8 +113,8 @@ class PublisherBuilder:
                 where, "allow_unroutable=True: the queue is listed in Jobs, and a discarded job never ends"
             )
         declared = with_plain_fields(publisher._declared)  # replaces the members of enums by their values
-        if declared and isinstance(broker, DeclaresTargets) and (target_mistake := broker._add_target(declared)):
-            self._findings.add_mistake(where, target_mistake)
+        if declared and isinstance(broker, DeclaresObjects) and (declared_mistake := broker._add_declared(declared)):
+            self._findings.add_mistake(where, declared_mistake)
         if publisher.table:
             for mistake in route_publisher(broker, publisher.table):
                 self._findings.add_mistake(where, mistake)
