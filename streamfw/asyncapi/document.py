@@ -212,7 +212,7 @@ class _DocumentBuilder:
             types_by_destination[self._built.place_of(publisher)] += (
                 union_members(annotation) if (annotation := _payload_type_of(publisher)) else ()
             )
-        return {place: annotations or [Any] for place, annotations in types_by_destination.items()}
+        return {target: annotations or [Any] for target, annotations in types_by_destination.items()}
 
     def _add_send_operation(self, broker: str, name: str, annotations: Sequence[object]) -> None:
         channel = self._channel_key(broker, name)

@@ -87,12 +87,12 @@ class Solo:
         self.owner = pump
         self.reason = reason or "a message that may have killed its process runs apart"
         try:
-            others = [other for other in self._pumps if other is not pump]
+            others = [joined for joined in self._pumps if joined is not pump]
             self.keep_retries_waiting()
-            for other in others:
-                other.pause_for_solo()
+            for joined in others:
+                joined.pause_for_solo()
             seconds = patience() if callable(patience) else patience
-            all_ended = all(await asyncio.gather(*(other.quiesce(seconds) for other in others)))
+            all_ended = all(await asyncio.gather(*(joined.quiesce(seconds) for joined in others)))
             await asyncio.gather(*(joined.commit_finished() for joined in self._pumps))
         except BaseException:
             self.leave()
