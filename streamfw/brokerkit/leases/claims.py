@@ -1,15 +1,12 @@
 """Claims the rows of a queue table within a budget of bytes, and separates the few that need special care.
 
-`TableSource` calls `Claims.claim` for each fetch. A *claim* is one statement that takes rows for this process, usually
-with a *lease*: an expiry time that the process renews. Claimed rows are *in flight* until they are settled. To
-*release* a row is to give it back without counting an attempt.
+`TableSource` calls `Claims.claim` for each fetch. A claim is one statement, and usually writes a lease.
 
-Most rows go straight to the subscriber's *pump*, the loop that runs its handlers. The exceptions are:
+Most rows go straight to the subscriber's pump. The exceptions are:
 - A body that is too large to come with the claim. It is read separately, or the row is dead-lettered.
-- A *waiter*: a row whose key names a lock that is taken. It stays in the table; see `lock_waiters`.
-- A *suspect*: a row that may have crashed a process, so it must run alone. `row.recovered` counts its crashes; see
-  `brokerkit.suspects`.
-- A claim *in doubt*: its reply was lost, so it may have leased rows that this process has never seen; see `in_doubt`.
+- A waiter. It stays in the table; see `lock_waiters`.
+- A suspect, which must run alone. `row.recovered` counts its crashes; see `brokerkit.suspects`.
+- A claim in doubt. It may have leased rows that this process has never seen; see `in_doubt`.
 """
 
 from __future__ import annotations

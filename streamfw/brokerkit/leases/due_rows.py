@@ -3,8 +3,7 @@
 A subscriber with an idle worker has stalled if such rows stay unclaimed; see `Source.due_messages`. A back end supplies
 two reads, as a `DueRowReader`.
 
-In an ordered subscription, a *lane* is the rows of one key, which run one after another. Only the first row of a lane
-can be claimed.
+In an ordered subscription, only the first row of a lane can be claimed.
 """
 
 from __future__ import annotations

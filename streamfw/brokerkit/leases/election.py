@@ -2,10 +2,10 @@
 message.
 
 A *wake-up* is a notification that a queue has new messages. If every replica reacted to it, each would send a claim,
-the statement that takes rows, and all but one would find nothing.
+and all but one would find nothing.
 
-The back end elects a *leader* among the processes with the same subscriptions. While there is one, the others *stand
-by*: they ignore wake-ups, and only their polls find what the leader has left. Without one, all react.
+The back end elects a leader among the processes with the same subscriptions. While there is one, the others stand by,
+and only their polls find what the leader has left. Without one, all react.
 
 A process samples its own load while it has messages. For `COOLDOWN_SECONDS` seconds it cannot lead if
 
@@ -16,7 +16,7 @@ So handlers that overload every process leave no leader. The election is only a 
 extra claims.
 
 The back end runs the election itself and reports the result to `Candidate.record_election`. This module decides whether
-the process may lead. A *source* is the object that claims the messages of one subscriber.
+the process may lead.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Starts the background tasks that renew a lease: a claim in a server that expires unless its process renews it.
+"""Starts the background tasks that renew a lease.
 
 Leases protect rows, shards, the permits of limits, the claims of an inbox, and the membership of a group. Nothing else
 may delay a renewal. So each lease has a task of its own, which queries only the server that stores this lease. On a
 database, the task also uses a session that is reserved for renewals, because other sessions may be taken by statements
-whose timeouts are longer than a *term*, the duration of a lease. `term.py` has the intervals, and `renewal_timeouts.py`
-the limits for an unresponsive server.
+whose timeouts are longer than a term. `term.py` has the intervals, and `renewal_timeouts.py` the limits for an
+unresponsive server.
 """
 
 from __future__ import annotations

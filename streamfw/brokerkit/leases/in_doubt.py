@@ -1,4 +1,4 @@
-"""Releases the rows of claims that are *in doubt*: the statement that leases rows was sent, but its reply was lost.
+"""Releases the rows of claims that are in doubt.
 
 The server may have carried out such a claim. Its rows then have a lease and have used an attempt, although no handler
 has seen them. So the source searches for them and releases them, before its next claim: with an ordering, later rows
@@ -8,8 +8,7 @@ A search that finds nothing proves nothing, because the claim may still be on it
 searches are repeated after growing delays, and for the last time shortly before the lease ends. They have their own
 task, because a source that has failed may back off for longer than that.
 
-`Claims` owns one `InDoubtClaims`. A claim is identified by the random token that it writes into its rows. The *term* is
-the duration of a lease in seconds.
+`Claims` owns one `InDoubtClaims`. A claim is identified by its token. The term is in seconds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs the rows of a queue table that may have killed their process (*suspects*) apart from all others.
+"""Runs the suspects among the rows of a queue table apart from all others.
 
 `streamfw.brokerkit.suspects` has the rules, and its `Isolator` stops the other handlers. This module connects it to a
 `TableSource`, and stores the evidence in the row's `recovered`. That number counts how often the row's lease has ended
@@ -10,8 +10,7 @@ The steps of an isolation:
 2. `deliver` waits until the other handlers have stopped, and moves the suspects to `current`.
 3. The source claims nothing until `wait_until_over` returns.
 
-A *pump* is the loop that runs one subscriber's handlers, and `pump.solo` is the app-wide lock by which one pump stops
-all others. A *lane* is the rows of one key, which run in order. A row is *lost* if its claim has ended too early.
+`pump.solo` is the app-wide lock by which one pump stops all others.
 """
 
 from __future__ import annotations

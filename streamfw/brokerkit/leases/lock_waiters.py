@@ -1,7 +1,7 @@
-"""Claims rows for a subscriber with locks, and leaves the rows whose lock is taken (*waiters*) in their table.
+"""Claims rows for a subscriber with locks, and leaves the rows whose lock is taken (waiters) in their table.
 
 With locks, the key of a row names a lock, and only one handler per key may run across all processes. A process holds a
-lock as a *permit*, which it requests with `Locks.reserve`. If a thousand rows had the key "a", claiming them would fill
+lock as a permit, which it requests with `Locks.reserve`. If a thousand rows had the key "a", claiming them would fill
 the process with rows that cannot start, while rows with other keys wait.
 
 So a claim has three steps:

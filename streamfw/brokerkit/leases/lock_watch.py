@@ -2,8 +2,8 @@
 
 A handler learns of that only at its next statement. Meanwhile its rows have no lock and their leases are not renewed,
 so another process may start them. Without an order, that is only a duplicate whose transaction cannot commit. But a row
-in a *lane* (of an ordered key) must not run in two processes. So it falls back on its lease, which is either renewed or
-ends and cancels the handler.
+in a lane must not run in two processes. So it falls back on its lease, which is either renewed or ends and cancels the
+handler.
 """
 
 from __future__ import annotations

@@ -1,16 +1,14 @@
 """Tracks the rows that a `TableSource` has lost, until nothing is left to do for them.
 
-A row is *lost* when its claim has ended too early, for example because its lease expired, so that another process may
-take it. There are three cases:
+There are three cases:
 
-- A row whose handler is still *running* may yet succeed (see `late_successes`), so claims skip it.
-- An *unstarted* row is released, which takes back the attempt that its claim has counted.
-- An *interrupted* row was running when another row of its lane (the rows of one key, which run in order) was lost. Its
-  own lease is still valid. It is released when its handler has finished, or its key would wait for the end of that
-  lease.
+- A row whose handler is still running may yet succeed (see `late_successes`), so claims skip it.
+- An unstarted row is released, which takes back the attempt that its claim has counted.
+- An *interrupted* row was running when another row of its lane was lost. Its own lease is still valid. It is released
+  when its handler has finished, or its key would wait for the end of that lease.
 
-The *pump* is the subscriber's loop, which knows whose handlers still run. Deliveries are compared by object identity,
-because the same row may have been claimed again.
+The pump knows whose handlers still run. Deliveries are compared by object identity, because the same row may have been
+claimed again.
 """
 
 from __future__ import annotations

@@ -6,12 +6,11 @@ statement passes through three layers, the outermost first:
 2. `_settle_unlocked` separates the rows that another session has locked.
 3. `_settle_or_bisect` separates the rows that a constraint or a trigger refuses.
 
-Such a row gets `SettleBlocked`, and the *pump*, the subscriber's loop, settles it again later. The innermost step is
-`_settle_acks` or `_settle_others`.
+Such a row gets `SettleBlocked`, and the pump settles it again later. The innermost step is `_settle_acks` or
+`_settle_others`.
 
-A statement changes a row only if it still has the *token* that this process's claim wrote. Otherwise the row was
-*lost*: its lease ended, and another process may have it. An acknowledgement of a lost row is a *late success*, which
-still removes the row.
+A statement changes a row only if it still has the token of this process's claim. Otherwise the row was lost, and its
+acknowledgement is a late success.
 """
 
 from __future__ import annotations

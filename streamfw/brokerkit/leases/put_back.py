@@ -3,12 +3,12 @@
 In an ordered subscription, a retry waits in the process, with the later messages of its key behind it. They are
 requeued in four cases: when the source closes, when their key moves to another process, when they leave no capacity for
 other keys, and at once if the retry's delay is longer than a lease, because a crash would cut that delay short. The
-retry keeps its attempt and its time. While a row with a *lane* (an ordered key) is delayed in the table, the claims of
-all processes skip its key.
+retry keeps its attempt and its time. While a row with a lane is delayed in the table, the claims of all processes skip
+its key.
 
-Requeueing has two steps. `Requeuer.add` keeps messages that have left the *pump*, the subscriber's loop, and `store`
-writes them later. A claim between the two steps would take later rows of the same keys out of order. So each claim
-first waits for `store`, and a claim that is already under way releases such rows.
+Requeueing has two steps. `Requeuer.add` keeps messages that have left the pump, and `store` writes them later. A claim
+between the two steps would take later rows of the same keys out of order. So each claim first waits for `store`, and a
+claim that is already under way releases such rows.
 """
 
 from __future__ import annotations

@@ -2,11 +2,10 @@
 
 The new connection may lead to another server, which lacks the latest changes. So what the source remembers about the
 table may be wrong. Before its next claim, it takes these steps:
-1. It releases the rows of a claim that was under way, because that claim has relied on the old positions in the table
+1. It releases the rows of a claim that was under way, because that claim has relied on the old cursors in the table
    (`undo_claim`).
-2. It registers its group again, which also clears the positions from which its claims start (`start_over`).
-3. It checks that its rows in flight still have the *token* that its claim wrote into them. The others are *lost*:
-   another process may take them.
+2. It registers its group again, which also clears the cursors from which its claims start (`start_over`).
+3. It checks that its rows in flight still have the token of their claim. The others are lost.
 
 Claims skip the id of a lost row while its handler runs. On another server, that id may belong to a new row, which the
 later rows of its key would overtake. So an ordered source waits for those handlers before it claims again.

@@ -1,12 +1,11 @@
 """Renews the leases of a source's claimed rows, in one statement, and notices when a lease has expired.
 
-A claim writes a *token* and an expiry into its rows. Once that *lease* has ended, any process may claim the row again.
-This frees the rows of a process that has died, so a lease must be short. But a handler may run for longer, and another
-process would then run the same message beside it. So a living process renews its leases until the rows are settled.
+Once a lease has ended, any process may claim the row again. This frees the rows of a process that has died, so a lease
+must be short. But a handler may run for longer, and another process would then run the same message beside it. So a
+living process renews its leases until the rows are settled.
 
-The *term* is the duration of a lease, and `term.py` has the times that derive from it. `Renewer` runs two tasks: one
-renews the leases after each tenth of the term, and one checks them by the local clock. A row is *lost* when another
-process may have it. The *pump*, the subscriber's loop, must not start a handler for such a row.
+`term.py` has the times of a lease. `Renewer` runs two tasks: one renews the leases after each tenth of the term, and
+one checks them by the local clock. The pump must not start a handler for a lost row.
 
 A row that could not be renewed is either locked and still ours (by a handler's transaction, or another session), or
 lost. If a lease ends by our clock, the row is lost as well.
@@ -14,8 +13,7 @@ lost. If a lease ends by our clock, the row is lost as well.
 There is one exception. An outage that outlasts the leases often affects all processes, so no other process has taken
 the rows. A row whose handler has started therefore stays in flight, and is renewed afterwards if it still has our
 token. Each process that has seen such an outage waits for those renewals before it claims (`OutageTracker`). A row in a
-*lane* (of an ordered key) cannot stay, because its handler would overlap another one of its key if only this process
-was cut off.
+lane cannot stay, because its handler would overlap another one of its key if only this process was cut off.
 """
 
 from __future__ import annotations

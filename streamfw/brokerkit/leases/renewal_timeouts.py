@@ -1,9 +1,8 @@
 """Timeouts for the connections that renew leases, so that an unresponsive server cannot make a lease expire needlessly.
 
-A lease expires unless its process renews it in time. Its stored duration is its *term*; `term.py` has the times. A
-user's timeouts say when a server counts as dead, and may be longer than a term. Also, an attempt to connect that began
-during an outage may never be answered, even after the outage has ended. So the connections that renew leases take their
-timeouts from the shortest term among those leases instead.
+`term.py` has the times of a lease. A user's timeouts say when a server counts as dead, and may be longer than a term.
+Also, an attempt to connect that began during an outage may never be answered, even after the outage has ended. So the
+connections that renew leases take their timeouts from the shortest term among those leases instead.
 
 A statement without a reply is given up after `RenewalTimeouts.reply_timeout`, which leaves most of the term for a new
 connection. An attempt to connect is not given up early, because the server may only be slow. Further attempts start

@@ -1,11 +1,4 @@
-"""The claimed rows of a source (`OpenRows`), and the statements that renew and check their leases.
-
-A claim takes rows of a queue table for this process. It writes a random *token* into them, and an expiry time, the
-*lease*. Later statements change a row only if it still has that token.
-
-A claimed row is *in flight* until its outcome is written. It is *lost* if its claim ends before that, so that another
-process may take it. In an ordered subscription, a *lane* is the rows of one key, which run one after another.
-"""
+"""The claimed rows of a source (`OpenRows`), and the statements that renew and check their leases."""
 
 from __future__ import annotations
 

@@ -1,24 +1,16 @@
 """`TableSource`, the source of every subscription whose messages are rows of a database table.
 
-A *source* supplies the messages of one subscriber. The subscriber's loop, the *pump*, calls its `fetch` and `settle`.
-A row goes through three steps here:
+The pump calls `fetch` and `settle`. A row goes through three steps here:
 
-1. `fetch` waits until there may be rows, *claims* some, and delivers them. The claim usually writes a *lease* into the
-   row: an expiry time, until which no other process may claim it.
-2. The row is *in flight*. A lease is short, so that the rows of a dead process are soon free. A handler may take
-   longer, so `Renewer` (``renewal.py``) renews the lease meanwhile. Otherwise the message would run twice.
+1. `fetch` waits until there may be rows, claims some, and delivers them. The claim usually writes a lease into the row.
+2. The row is in flight. A lease is short, so that the rows of a dead process are soon free. A handler may take longer,
+   so `Renewer` (``renewal.py``) renews the lease meanwhile. Otherwise the message would run twice.
 3. `settle` writes its outcome. A retry returns the row to the queue with a due time, and a later `fetch` claims it
-   again. To *release* a row is to return it without counting an attempt.
+   again.
 
 A retry may also wait in the pump, as in an ordered subscription. Its row then stays in flight; see ``put_back.py``.
 
-Further terms:
-- A row is *lost* if its claim has ended too early, so that another process may take it.
-- A *lane* is the rows of one key in an ordered subscription, which run one after another. A lane is *broken* if one of
-  its rows was lost or has gone back to the table. Its later rows must then go back too.
-- A *suspect* is a row that may have crashed its process. It runs alone, while all other handlers of the app are
-  stopped.
-- A *template* is a subscriber with many subscriptions, which share its workers.
+A lane is *broken* if one of its rows was lost or has gone back to the table. Its later rows must then go back too.
 """
 
 from __future__ import annotations

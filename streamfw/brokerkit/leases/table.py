@@ -1,8 +1,7 @@
 """The statements by which a source settles and reads its claimed rows. A back end supplies them.
 
-To settle a row is to write the outcome of its handler. Each outcome becomes a `RowUpdate`, whose action says what the
-statement does to the row. The source still *owns* a row as long as its claim has not ended. A row has a *lane* if the
-rows of its key must run in order.
+Each outcome becomes a `RowUpdate`, whose action says what the statement does to the row. The source still *owns* a row
+as long as its claim has not ended.
 """
 
 from __future__ import annotations

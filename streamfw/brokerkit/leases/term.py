@@ -1,9 +1,8 @@
 """The times of a lease.
 
-A lease is a claim that expires unless its process renews it. The user's option ``lease`` promises that a shorter outage
-does not end a lease. But the outage may begin just before a renewal, and reconnecting takes time too. So the server
-stores a longer time, the *term*. For example, ``lease=30`` gives a term of 40 s. Sources and their statements know only
-the term. Its parts are:
+The user's option ``lease`` promises that a shorter outage does not end a lease. But the outage may begin just before a
+renewal, and reconnecting takes time too. So the server stores a longer time, the term. For example, ``lease=30`` gives
+a term of 40 s. Sources and their statements know only the term. Its parts are:
 
     | until the renewal: 10 % | an outage of ``lease`` seconds: 75 % | reconnecting: 10 % | giving up: 5 % |
 

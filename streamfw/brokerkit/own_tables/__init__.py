@@ -1,7 +1,9 @@
 """A service's own tables as queues, on any SQL database.
 
 An *own table* is an existing table of the user, such as ``email_job``, that a subscriber reads as a queue. `QueueTable`
-says which column has which role. The *standard table*, in contrast, is the queue table that streamfw creates itself.
+describes it. A *role* is an option of `QueueTable` that names a column, such as ``due="run_at"``. A row is *pending*
+while it belongs to the queue and is not finished, so that a claim may take it. A *route* leads the name of a message to
+an own table, instead of the standard table.
 
 This package builds on `brokerkit.leases`, and has the logic that all databases share. A back end keeps its SQL and its
 own rules, such as privileges. It supplies:

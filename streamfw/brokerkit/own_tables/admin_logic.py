@@ -1,11 +1,8 @@
 """The logic of the commands for status and requeue, for a service's own tables. A back end supplies the statements.
 
-An *own table* is a table of the user that a subscriber reads as a queue (`QueueTable`). A `Reader` is one such queue. A
-failed row becomes a dead letter in one of two ways:
+A `Reader` is one queue in an own table. A failed row becomes a dead letter in one of two ways:
 - A column marks it as dead. `as_dead_letter` shows such a row as a dead letter.
 - It is copied into a header of an ordinary dead letter. `restore_row` puts such a copy back.
-
-A row is *pending* if a claim would take it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The operator's commands (status, peek, dead letters, retries, removal) for a broker that is a database.
 
-A queue is either in the *standard table*, which streamfw creates, or in a table of the service: a user's table that is
-read as a queue (`QueueTable`). `DatabaseAdministration` decides which table serves a name and a group, and merges the
-results of several tables. A back end supplies the statements, as a `StandardQueues` and a `TableQueues`.
+A queue is either in the standard table or in an own table. `DatabaseAdministration` decides which table serves a name
+and a group, and merges the results of several tables. A back end supplies the statements, as a `StandardQueues` and a
+`TableQueues`.
 
 A status with an empty group stands for messages that no group reads, such as dead letters.
 """

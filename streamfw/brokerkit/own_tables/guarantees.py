@@ -1,9 +1,9 @@
 """Describes in plain words which guarantees a subscriber to a user's table (`QueueTable`) has.
 
-They depend on the table's columns, and on its *form*: how rows are claimed. The command line prints the results.
+They depend on the table's columns, and on its form. The command line prints the results.
 
-streamfw makes a fixed list of *promises* for every broker. An `Exemption` names the promises that do not hold, by their
-keys in `PROMISES`, and gives the reason. In these texts, a "pause" is the delay before a retry.
+An `Exemption` names the promises that do not hold, by their keys in `PROMISES`, and gives the reason. In these texts, a
+"pause" is the delay before a retry.
 """
 
 from __future__ import annotations

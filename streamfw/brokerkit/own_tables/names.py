@@ -1,7 +1,7 @@
 """Refuses a publish to the name of an own table by a service that has no route to that table.
 
-Such a message would go into the standard table, where the table's subscriber never looks. So the subscriber *records*
-its table at the name, in the column ``own_table`` of the name's groups. A recorded name keeps no messages for a later
+Such a message would go into the standard table, where the table's subscriber never looks. So the subscriber records its
+table at the name, in the column ``own_table`` of the name's groups. A recorded name keeps no messages for a later
 group. If it has another group in the standard table, that group gets them as usual. The subscriber's own group must not
 be there, because nothing would read it.
 """

@@ -1,8 +1,6 @@
 """`QueueTable`: describes a user's table that a subscriber reads as a queue.
 
-A *role* is an option that names a column, such as ``due="run_at"``. The *form* is the way in which rows are claimed. A
-*mistake* is a configuration error, which the app's build reports. This module checks the options alone, without I/O.
-`validation` checks them against the real table.
+This module checks the options alone, without I/O. `validation` checks them against the real table.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The initial values of role columns, for a new row and for one that is requeued.
 
-A *role* is an option of `QueueTable` that names a column, such as ``due``. A back end turns the values into SQL.
+A back end turns the values into SQL.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """Routes from the names of messages to a service's own tables.
 
-A database broker stores a message in its standard table, unless a *route* leads its name to a `QueueTable`. Routes come
+A database broker stores a message in its standard table, unless a route leads its name to a `QueueTable`. Routes come
 from the broker's option ``routes``, and from the app's subscribers and publishers.
 
-For example, with ``routes={"email.*": QueueTable("email_job", id="id",
-queue="kind")}``, a publish to ``email.welcome`` inserts a row into ``email_job``. A *role* is an option of `QueueTable`
-that names a column.
+For example, with ``routes={"email.*": QueueTable("email_job", id="id", queue="kind")}``, a publish to ``email.welcome``
+inserts a row into ``email_job``.
 
 Publishing needs only `TableRoutes.table_of` and `divided`. The methods that return a `Reader` serve the operator's
 commands, which may run without the app and then know only the routes.

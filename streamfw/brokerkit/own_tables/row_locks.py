@@ -1,15 +1,15 @@
 """`RowLocks`: claims the rows of a user's table by row locks (``select .. for update skip locked``).
 
-A *claim* takes a few rows for this process. In this form, each claim is an open transaction that holds their locks, and
-its commit writes all their outcomes. A `LockedClaim` passes through these states:
+In this form, each claim is an open transaction that holds the locks of its rows, and its commit writes all their
+outcomes. A `LockedClaim` passes through these states:
 1. Open: its handlers run. Their outcomes are only recorded in memory, until the last row of the claim has one.
 2. Ending: `_commit_claim` writes the outcomes and commits. If the commit fails or the connection breaks,
    `end_without_commit` runs instead.
 3. Finished: the connection is returned.
 
 If the table has a lease column, a claim ends after `MAX_CLAIM_SECONDS` at the latest, and its unfinished rows get a
-*lease*: an expiry time that the process renews. Otherwise a claim lasts as long as its slowest row. So claims start
-with one row per worker, and only grow while they end quickly and rows are left.
+lease. Otherwise a claim lasts as long as its slowest row. So claims start with one row per worker, and only grow while
+they end quickly and rows are left.
 
 The source renews the rows in flight. For a locked row, that is a ping on the claim's connection. Without pings, the
 server ends the session, which frees the rows of a suspended process. A claim that ends after `MAX_CLAIM_SECONDS` needs
@@ -18,7 +18,7 @@ no ping. So its connection, which has no `RenewalTimeouts`, cannot delay the ren
 If the commit fails, the rows are free. Their outcomes are then written without a lock, apart from each other, so a row
 that is refused or delayed does not repeat the others. This process skips a refused row for a while.
 
-A row is *lost* if its lock has ended before it had an outcome. `row.fences` is set only for a row with a lease, so it
+A row is lost if its lock has ended before it had an outcome. `row.fences` is set only for a row with a lease, so it
 tells leased rows from locked ones.
 """
 

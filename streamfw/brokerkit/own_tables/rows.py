@@ -1,8 +1,7 @@
 """The claimed rows of a user's table, and the base of a back end's statements for them.
 
-A process claims a row with a *lease*, an expiry time that it renews, or with a lock. If a lease expires, another
-process may claim the row, and our later statements must not change it. So they test a *fence*: a value in the row that
-proves that it is still ours. There are three cases:
+A process claims a row with a lease or with a lock. If a lease expires, another process may claim the row, and our later
+statements must not change it. So they test a fence. There are three cases:
 - With a token column, the fence is the claim's random token.
 - Without one, it is the value of ``leased_until`` itself, in microseconds since 1970. Another process can only claim
   the row after that time, so it writes a later one. A renewal changes that fence. So the client chooses the new value,

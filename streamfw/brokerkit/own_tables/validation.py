@@ -1,9 +1,8 @@
 """Validates a `QueueTable` against the real table, as the database's catalog describes it (`TableFacts`). Each mistake
-is a sentence that says what is wrong, and how to fix it.
+says what is wrong, and how to fix it.
 
-A *role* is an option of `QueueTable` that names a column. Back ends call `column_mistakes` for every use of a table,
-and then `subscriber_mistakes`, which runs the `_RULES`, before a subscriber reads it. A *claim* is the statement that
-takes the next rows.
+Back ends call `column_mistakes` for every use of a table, and then `subscriber_mistakes`, which runs the `_RULES`,
+before a subscriber reads it.
 """
 
 from __future__ import annotations

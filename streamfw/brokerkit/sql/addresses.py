@@ -1,8 +1,8 @@
 """Stores the addresses of the brokers to which apps send through an outbox.
 
-An *outbox* is a queue in the database, whose messages a *relay* forwards to the real broker. The id of a stored delayed
-or unique message contains a digest of that broker's address, and one broker can have several addresses. So to find such
-a message, an app needs the addresses that other processes have used; see `streamfw.outbox.addresses`.
+The id of a stored delayed or unique message contains a digest of its broker's address, and one broker can have several
+addresses. So to find such a message, an app needs the addresses that other processes have used; see
+`streamfw.outbox.addresses`.
 
 The addresses are in the table ``streamfw_relay``. A relay has its own row there. An app without a relay gets a row
 under the queue name `address_list_name`.

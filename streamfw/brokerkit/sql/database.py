@@ -1,6 +1,6 @@
 """The interface that a back end supplies: a way to run statements (`Database`), and how its SQL differs (`Dialect`).
 
-All access is *work*: an async function of a `Session`, which awaits nothing but that session. An example is
+All access is work, which awaits nothing but its `Session`. An example is
 ``database.write(lambda session: session.run(sql, values))``. That rule lets a back end with a blocking driver run a
 whole transaction with one hop to its thread. A back end may also repeat work after a deadlock. So work must change
 nothing in the process that a repetition would not overwrite.

@@ -1,6 +1,6 @@
 """Keeps the copy of a relayed message out of a user's table that has no column for headers.
 
-The transaction that inserts the row also writes a *mark* for its publish into ``streamfw_mark``, whose rows `marks.py`
+The transaction that inserts the row also writes a mark for its publish into ``streamfw_mark``, whose rows `marks.py`
 describes. `streamfw.inbox.publish_marks` explains publishes and copies.
 """
 

@@ -1,13 +1,13 @@
 """Stores the records of jobs in the table ``streamfw_job``. `Records` has the exact contract of each method.
 
-A *job* is a message whose state and result are recorded. It is *open* until it has a final state. Its ``round`` rises
-when it goes on after its end, as a requeued dead letter does.
+A job is *open* until it has a final state. Its ``round`` rises when it goes on after its end, as a requeued dead letter
+does.
 
-A *set* of jobs is a record too, and its members have the set's key as their ``tag``. A record is *retained* while
-``expires`` is null: it is not removed. A set and its members are retained until `close`. Alternatively, `seal` ends the
-set, and `release` later lets it expire.
+A set of jobs is a record too, and its members have the set's key as their ``tag``. A record is retained while
+``expires`` is null. A set and its members are retained until `close`. Alternatively, `seal` ends the set, and `release`
+later lets it expire.
 
-The *details* are the columns ``history`` and ``input``. Times are microseconds since 1970.
+The details are the columns ``history`` and ``input``. Times are microseconds since 1970.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The statements that claim rows of the standard queue table for a subscription with a limit per key.
 
 A process can enforce such a limit by itself if it is the only one with rows of that key. So claims skip the keys of
-which another process has rows, as ordered claims do. But the rows of a key need not run in order, so they get no
-*lane*, which would make them run one after another.
+which another process has rows, as ordered claims do. But the rows of a key need not run in order, so they get no lane.
 """
 
 from __future__ import annotations

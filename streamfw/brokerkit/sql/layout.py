@@ -1,7 +1,6 @@
 """Describes a queue table for SQL statements: its quoted columns by role, and the conditions on its rows.
 
-A *role* is an option of `QueueTable` that names a column, such as ``due``. streamfw's own *standard table* is described
-in the same way, so the same statements serve it and a user's tables.
+The standard table is described like an own table, so the same statements serve both.
 
 A `Column` converts values for one column. A `Layout` has the fragments from which statements are built, such as
 ``f"select .. from {layout.by_order} where {layout.claimable} order by {layout.order}"``. A fragment with ``?`` comes

@@ -1,10 +1,9 @@
 """The statements for a group of the standard queue table whose keys are locks.
 
-Only one handler per key may run across all processes. A row whose lock is taken is a *waiter*, and stays in the table.
-`LockWaiters` uses these statements to read the front of the queue, and to claim only the rows whose lock it gets.
+Only one handler per key may run across all processes. A waiter stays in the table. `LockWaiters` uses these statements
+to read the front of the queue, and to claim only the rows whose lock it gets.
 
-Claims see only the rows whose ``due`` is null. A delayed row is *promoted* when its time has come: its ``due`` is set
-to null.
+Claims see only the rows whose ``due`` is null. So a delayed row must be promoted first.
 """
 
 from __future__ import annotations

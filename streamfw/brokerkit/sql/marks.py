@@ -1,12 +1,11 @@
 """Stores the inbox's marks in the table ``streamfw_mark``. `Marks` has the exact contract of each method.
 
-The *inbox* skips duplicate messages. For that, a *mark* records that a consumer (a subscriber) has handled a message.
-There is one row per consumer and message id. Its *tags*, numbers that are separated by spaces, distinguish messages
-with the same id; see `MarkId`.
+There is one row per consumer (here a subscriber) and message id. Its tags are numbers that are separated by spaces; see
+`MarkId`.
 
 A row can be in these states:
 - With tags: the messages that the tags cover are handled.
-- With `owner` and `owned_until`: a process is handling the message. That is a *claim*, and it expires.
+- With `owner` and `owned_until`: a process is handling the message. That is a claim, and it expires.
 - With neither: a placeholder that was inserted only to be locked.
 
 An owner may have a name that outlives its process (`owner_name`). A row with the empty consumer stores the newest owner

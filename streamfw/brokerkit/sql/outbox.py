@@ -1,12 +1,12 @@
 """Stores tracked messages, and the relays of outboxes. The contracts have the exact rules of each method.
 
-- A *tracked* message is kept until a consumer acknowledges it, and is sent again when it is due. Its *receipt*, from a
-  header, tells apart messages with the same id.
-- An *outbox* is a queue in the standard table. A *relay* forwards its rows to one broker.
-- *Held* rows are those that a relay cannot forward yet. They wait in queues without a subscriber, whose names begin
-  with ``<outbox>.to-``. Later rows with the same key must wait behind them, so a relay often asks which keys are held.
+- A *tracked* message is kept until a consumer acknowledges it, and is sent again when it is due. Its receipt comes from
+  a header.
+- An outbox is a queue in the standard table.
+- Rows that are set aside wait in queues without a subscriber, whose names begin with ``<outbox>.to-``. Later rows with
+  the same key must wait behind them, so a relay often asks which keys have such rows.
 
-A *consumer* is the id of a group in ``streamfw_consumer``. Times are microseconds since 1970.
+Times are microseconds since 1970.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The operator's commands for a service's own tables: status, waiting rows, and dead rows.
 
-An own table is a user's table that is read as a queue (`QueueTable`). A `Reader` is one queue in such a table. Its
-`OwnLayout` has the fragments of SQL, whose conditions take `layout.values`. A *role* is an option of `QueueTable` that
-names a column. `OwnInserts` reads and caches the layouts.
+A `Reader` is one queue in an own table. Its `OwnLayout` has the fragments of SQL, whose conditions take
+`layout.values`. `OwnInserts` reads and caches the layouts.
 
 Functions with a `session` run inside a transaction of `Database`.
 """

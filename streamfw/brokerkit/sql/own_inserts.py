@@ -1,7 +1,6 @@
-"""Publishes into a service's own tables: a user's tables that are read as queues (`QueueTable`). The async functions
-run inside a transaction of `Database`.
+"""Publishes into a service's own tables. The async functions run inside a transaction of `Database`.
 
-A *layout* describes a table's columns for statements. It is cached, and read again if the table refuses a row.
+A table's layout is cached, and read again if the table refuses a row.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The layout of a user's table that is read as a queue: its columns, and the fragments of SQL that select and change
-its rows.
-
-A *role* is an option of `QueueTable` that names a column, such as ``due``.
+"""The layout of an own table: its columns, and the fragments of SQL that select and change its rows.
 
 The conditions narrow step by step: `in_queue`, `open_rows` (not finished), `pending` (meets the user's ``where=``), and
 `claimable` (has an id).

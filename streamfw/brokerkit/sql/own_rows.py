@@ -1,16 +1,12 @@
 """The statements that claim and settle the rows of a user's table on SQLite and MySQL, and the conversion of rows to
 messages.
 
-`SqlRows` has the general statements. `OwnRows` adds what only such an *own table* (`QueueTable`) needs: the user's SQL,
-rows that the table refuses, and columns that change while the app runs.
+`SqlRows` has the general statements. `OwnRows` adds what only an own table needs: the user's SQL, rows that the table
+refuses, and columns that change while the app runs.
 
-Terms used here:
-- A *role* is an option of `QueueTable` that names a column. Without the role ``payload``, the row is its own message,
-  as JSON.
-- A *record* is a row of a query's result, and a `TableRow` is the delivery that is made from it.
-- A *fence* is the value that proves that a leased row is still ours. A row that is held by a lock has none.
-- An update has an *action*: `DONE`, `DEAD`, `RETRY`, `DEFER` (a retry that uses no attempt) or `BACK` (a release).
-- A *lane* is the rows of one key in an ordered subscription, which run one after another.
+Without the role ``payload``, the row is its own message, as JSON. A `TableRow` is the delivery that is made from a
+record. A row that is claimed by a lock has no fence. An update has an *action*: `DONE`, `DEAD`, `RETRY`, `DEFER` (a
+retry that uses no attempt) or `BACK` (a release).
 """
 
 from __future__ import annotations

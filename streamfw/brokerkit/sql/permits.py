@@ -1,7 +1,7 @@
 """Stores the permits of a concurrency limit that all processes of a group share.
 
-A *permit* is the right to run one handler under the limit. ``streamfw_member`` has one row for each process that has or
-wants permits. A process asks with a `PermitClaim`, and gets what the unexpired rows of the others leave.
+``streamfw_member`` has one row for each process that has or wants permits. A process asks with a `PermitClaim`, and
+gets what the unexpired rows of the others leave.
 
 The column ``since`` has the count of permits, negated. ``permits`` has the count too, and is not read.
 """

@@ -1,12 +1,11 @@
 """Finds out with one read which subscribers of a connection have messages, and wakes their sources.
 
-A *source* fetches the messages of one subscriber, from the rows of its consumer *group* in the table
-``streamfw_message``. SQLite and MySQL send no notification when a row arrives. Without this poller, each source would
-have to poll by trying to claim rows, which is a write transaction. A poll is only a hint: each source still tries to
-claim about every `SOURCE_POLL_SECONDS`.
+A source reads the rows of its group in the table ``streamfw_message``. SQLite and MySQL send no notification when a row
+arrives. Without this poller, each source would have to poll by trying to claim rows, which is a write transaction. A
+poll is only a hint: each source still tries to claim about every `SOURCE_POLL_SECONDS`.
 
-In the code, ``readers`` are the sources, and a ``consumer`` is the id of a group. A row is *free* if it is neither
-delayed nor under an unexpired lease, so that a source can claim it now.
+In the code, ``readers`` are the sources. A row is *free* if it is neither delayed nor under an unexpired lease, so that
+a source can claim it now.
 """
 
 from __future__ import annotations

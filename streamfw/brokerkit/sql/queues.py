@@ -1,7 +1,7 @@
-"""Registers consumer groups, and publishes into the *standard table*, the queue table that streamfw creates.
+"""Registers consumer groups, and publishes into the standard table.
 
-``streamfw_consumer`` has one row per group of a queue. Its id is called a *consumer*. A message gets one row in
-``streamfw_message`` for each group, and these rows have the same value in ``copies``.
+``streamfw_consumer`` has one row per group of a queue. A message gets one row in ``streamfw_message`` for each group,
+and these rows have the same value in ``copies``.
 
 A message may be published before any group exists. So a queue without groups has the *empty group*, whose name is "".
 It *keeps* the messages, and the first real group takes over its row.

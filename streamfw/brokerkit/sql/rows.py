@@ -1,19 +1,17 @@
 """The statements that claim, renew and settle the rows of a queue table on SQLite and MySQL.
 
 `SqlRows` is the base of `StandardRows`, for streamfw's own table, and of `OwnRows`, for a user's table. Its `Layout`
-has the fragments of SQL, with the columns by *role*, such as ``due`` or ``key``.
+has the fragments of SQL, with the columns by role.
 
-A *claim* reads rows and then leases them, in one transaction. A *lease* is an expiry time in ``leased_until``, which
-the process renews. With one writer (SQLite), one query finds the rows. With several writers (`dialect.for_update`,
-MySQL), `_lock_next` first lists candidates and then locks them by id.
+A claim reads rows and then leases them, in one transaction. The lease's expiry is in ``leased_until``. With one writer
+(SQLite), one query finds the rows. With several writers (`dialect.for_update`, MySQL), `_lock_next` first lists
+candidates and then locks them by id.
 
-In an ordered subscription, the rows of a key form a *lane*, and run one after another. An ordered claim skips the keys
-that other processes hold, and never runs at the same time as their claims. It may take further rows of the keys that
-its own source holds, because their lanes keep the order.
+An ordered claim skips the keys that other processes hold, and never runs at the same time as their claims. It may take
+further rows of the keys that its own source holds, because their lanes keep the order.
 
-A *fence* is the value that proves that a leased row is still ours; see `FencedRows`. Rows that share a fence and an
-outcome share a statement. A *record* is a row of a query's result. The public methods that take a session also serve
-the transactions of handlers, and sources that claim by row locks.
+Rows that share a fence (see `FencedRows`) and an outcome share a statement. The public methods that take a session also
+serve the transactions of handlers, and sources that claim by row locks.
 """
 
 from __future__ import annotations

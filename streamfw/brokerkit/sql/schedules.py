@@ -1,8 +1,7 @@
 """Stores the rule of each schedule and the time of its last firing, in the table ``streamfw_schedule``.
 
-A *firing* is one run of a schedule, which is published as a message. Every process runs the schedules. `fire` is a
-compare-and-swap on the time of the last firing, so only one of them publishes. The *rule* is a text that describes when
-the schedule fires. Times are seconds since 1970 here.
+Every process runs the schedules. `fire` is a compare-and-swap on the time of the last firing, so only one of them
+publishes. The *rule* is a text that describes when the schedule fires. Times are seconds since 1970 here.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ MESSAGES: Final = QueueTable(
     message_id="message_id",
     created="created",
 )
-"""The *standard table*, streamfw's own queue table, with one row per message and group.
+"""The standard table.
 
 It is described like a user's table, so that the same statements serve both. ``consumer`` is the id of the row's group.
 """

@@ -1,9 +1,9 @@
-"""The statements that claim and settle the rows of one group in the *standard table*, streamfw's own queue table.
+"""The statements that claim and settle the rows of one group in the standard table.
 
 The columns ``token``, ``leased_until`` and ``due`` encode a row's state:
 - Ready: ``due`` is null, and there is no valid lease. Claims read only the index range where ``due`` is null.
 - Claimed: ``token`` names the owner, and ``leased_until`` is in the future.
-- Delayed: ``due`` has the time. When it has come, the row is *promoted*: ``due`` is set to null.
+- Delayed: ``due`` has the time. When it has come, the row is promoted.
 - Delayed in an ordered subscription: ``leased_until`` has the time, without a token. Like any lease, that keeps the
   later rows of its key waiting.
 

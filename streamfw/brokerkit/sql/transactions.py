@@ -2,9 +2,6 @@
 
 `SqlUnit` is a unit of work: a transaction in which messages can be published. `LeasedTransaction` is that of a handler
 whose rows are claimed by lease, and also acknowledges those rows with its commit.
-
-A *unit of work* is streamfw's name for such a transaction. A *lease* is an expiry time in a claimed row, which the
-process renews while the row is in flight. *Work* is an async function of a database session; see `database.py`.
 """
 
 from __future__ import annotations

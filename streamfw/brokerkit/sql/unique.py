@@ -1,8 +1,8 @@
 """Unique messages in the standard queue table, and the cancelling and rescheduling of waiting messages.
 
-A *request* is a publish with a unique key. It adds no message if one with that key still waits, or if the key's
-*window*, a time after the last message, is still open. With ``if_waiting="replace"``, it replaces the waiting message
-instead. Each consumer group has its own row of a message, so this is decided for each group.
+A *request* is a publish with a unique key. It adds no message if one with that key still waits, or if the key's window
+is still open. With ``if_waiting="replace"``, it replaces the waiting message instead. Each consumer group has its own
+row of a message, so this is decided for each group.
 
 A key has one row in ``streamfw_unique``, whose column ``listed`` lists the rows of its message. So the table of
 messages needs no index for keys. A request locks the key's row, and then the listed rows that still wait. Claims skip

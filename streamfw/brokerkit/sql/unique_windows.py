@@ -1,7 +1,6 @@
 """Ends the windows of unique keys whose messages an operator removes.
 
-A *window* is the time after a unique message in which further messages with its key are dropped. If an operator removes
-the message, the window must end too, or the key could not be published again.
+If an operator removes a unique message, its window must end too, or the key could not be published again.
 """
 
 from __future__ import annotations
