@@ -7,15 +7,15 @@
 
 Parameters:
 - $1 the ids and $2 the claim tokens of the rows to acknowledge.
-- One array element per queue: $3 consumer (the id of the subscriber's group), $4 limit, $5 token of the new claim, $6
-  lease in seconds, $7 largest body to return.
+- One array element per queue: $3 consumer, $4 limit, $5 token of the new claim, $6 lease in seconds, $7 largest body to
+  return.
 - $8 the tokens of all rows in flight. These rows are skipped, because their leases may end before the statement is
   sent.
 - In `CLAIM`, $9 is a deadline. After it, the statement fails instead of taking over a row whose lease has expired.
 
 The result has one row per claimed message, whose first column is its consumer. A summary row follows, whose first
 column is null. Its last two columns have the acknowledged ids, and for each queue the number of index pages read. That
-number is null if the queue has to claim *alone*, by its own statement.
+number is null if the queue has to claim alone.
 
 A claim reads its queue from the beginning, so it needs no cursors and overtakes no row. The subqueries around arrays
 hide their lengths, so that the server keeps its plan. The update joins nothing, because a plan from a time when the
@@ -70,8 +70,6 @@ found as materialized (
   from unnest((select $3::int[]), (select $4::int[])) with ordinality u (consumer, most, n)),
 {_LEASE_AND_RETURN.replace("{one}", one_unless_late_sql("$9"))}"""
 
-# The processes of an ordered subscriber are its *members*. Each has a token, and owns some *shards* of the keys.
-#
 # Further parameters of `CLAIM_ORDERED`, for each queue: $9 a bit mask of the owned shards, $10 the member's token. For
 # each claim token in $2: $11 its consumer and $12 its member's token.
 #

@@ -1,16 +1,16 @@
 """Combines the claims and acknowledgements of several queues of a process into one SQL statement.
 
 Under steady traffic a claim finds about one row, and its round trip and commit cost ten times as much as that row. So
-each *source* (the reader of one subscription) that has no backlog hands its claims to a `StatementBatcher`. The batcher
-sends one statement at a time, with all claims that have gathered. If claims follow each other closely, acknowledgements
-wait for the next claim, but at most `MAX_ACK_DELAY`.
+each source that has no backlog hands its claims to a `StatementBatcher`. The batcher sends one statement at a time,
+with all claims that have gathered. If claims follow each other closely, acknowledgements wait for the next claim, but
+at most `MAX_ACK_DELAY`.
 
-The processes of an ordered subscriber, its *members*, divide the keys among themselves. They also divide the server's
-time: after a statement, each member pauses in proportion to the statement's duration. So when the server becomes busy,
-the claims become larger instead of more numerous.
+The members of an ordered subscriber divide the keys among themselves. They also divide the server's time: after a
+statement, each member pauses in proportion to the statement's duration. So when the server becomes busy, the claims
+become larger instead of more numerous.
 
-In unusual cases a source goes *alone*: it bypasses the batcher and sends its own statements. That way, one queue's
-problem does not delay the other queues. These are the cases:
+In unusual cases a source goes alone. That way, one queue's problem does not delay the other queues. These are the
+cases:
 - The queue has a backlog, many dead rows (deleted, but not yet vacuumed), or keys that claims must skip.
 - The server has refused the combined statement, or has given it up behind a lock.
 - The call waits behind a statement that has run for `STUCK_SECONDS`.

@@ -2,15 +2,14 @@
 
 A claim reads the index ``(consumer, priority, id)``. Finished rows stay there as dead entries until vacuum, and as long
 as any transaction is open. If each claim read from the beginning, it would walk over all rows that were ever finished,
-and the cost would be quadratic. So a claim starts at a *cursor*: behind the last id that is known to be taken, for each
-priority.
+and the cost would be quadratic. So a claim starts at a cursor.
 
-Rows can still appear before a cursor: ids commit out of order, leases end, and retries come back. Once a second, a
-statement called the *tick* (in ``statements.py``, timed by ``timing.py``) reads the index from its beginning and
-returns the lowest available id of each priority. The cursor moves back to it. So such a row waits for one tick at most.
-Order by key needs more: see `keyed_starts`.
+Rows can still appear before a cursor: ids commit out of order, leases end, and retries come back. Once a second, the
+tick (in ``statements.py``, timed by ``timing.py``) reads the index from its beginning and returns the lowest available
+id of each priority. The cursor moves back to it. So such a row waits for one tick at most. Order by key needs more: see
+`keyed_starts`.
 
-A claim gets the cursors as *ranges*: ``(priority, after id, below priority)``. With cursors at id 70 for priority 0 and
+A claim gets the cursors as ranges: ``(priority, after id, below priority)``. With cursors at id 70 for priority 0 and
 at id 40 for priority 5, the ranges are ``(lowest, 0, 0)``, ``(0, 70, 5)`` and ``(5, 40, highest)``. They cover all
 priorities, so new priorities are found at once. A claim is *full* if it gets as many rows as it asked for.
 
@@ -27,10 +26,9 @@ There are four refinements:
 - Ranges are read one after another, so a claim that is full after the first ranges takes nothing from the others. One
   claim in ten starts with another priority, in rotation. So an urgent backlog delays other messages, but never keeps
   them out.
-- In a fair queue (`schema.fair`), a row's priority is its *turn*, the round in which its key is served, from
-  `FIRST_TURN` on. All turns are one range, because there may be millions of them. Its cursor is a turn and an id in one
-  number. New messages may get a turn before the rows that were just claimed, so a claim that is not full starts at the
-  turn that publishers know.
+- In a fair queue (`schema.fair`), a row's priority is its round, from `FIRST_TURN` on. All rounds are one range,
+  because there may be millions of them. Its cursor is a round and an id in one number. New messages may get a round
+  before the rows that were just claimed, so a claim that is not full starts at the round that publishers know.
 """
 
 from __future__ import annotations

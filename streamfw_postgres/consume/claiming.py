@@ -6,9 +6,7 @@ gives it `LockClaims`. The row lock form claims through it only the rows that ne
 A claim writes its token and an expiry into the rows. It is sent in one of three ways (`_send_claim`): by `KeyedClaims`
 if each key belongs to one process, together with the claims of other queues, or alone.
 
-Claims do not read the queue from its beginning, but from *cursors*, which this class moves forward; see
-`claim_cursors`. A *tick* is a regular statement that makes due rows available and finds the rows before the cursors;
-see `timing`. In a fair queue, a row's priority is its *turn*, the round in which its key is served; see `schema.fair`.
+Claims do not read the queue from its beginning, but from cursors, which this class moves forward; see `claim_cursors`.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 Health uses them to detect a stalled subscriber. So the query does not use the cursors or any other state of the claims.
 `QueueReader` supplies `DueMessages` as its `DueRowReader`.
 
-A ``consumer`` is the id of a group. *Shards* are the shares of the keys that this process owns, one bit each. A row of
-``held_key`` stops a key until its retry is due.
+The shards that this process owns are passed as one bit each.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """`QueueGroup`: the consumer group that one source reads from streamfw's queue table, and its registration.
 
 Each group of a queue has a row in the table ``consumer``, and its own row of each message. Statements name the group by
-the id of that row, its *consumer*. An operator may remove a group while its subscriber runs, and a failover may lose
-it. It is then registered again, perhaps with another id.
+the id of that row. An operator may remove a group while its subscriber runs, and a failover may lose it. It is then
+registered again, perhaps with another id.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class QueueGroup:
     async def store_fairness(self) -> None:
         """Store for the publishers whether the queue is fair.
 
-        If it becomes fair, give each waiting message its *turn*, the round in which its key is served.
+        If it becomes fair, give each waiting message its round.
         """
         # The statement ends the fairness of a queue that should not be fair. It returns true if the queue has to be
         # made fair.

@@ -1,16 +1,13 @@
-"""Sends the claims of a source that *owns* its keys, so that no other process claims their rows.
+"""Sends the claims of a source that owns its keys, so that no other process claims their rows.
 
-That is how an order or a limit by key is kept. The keys are hashed into *shards*, and each process, a *member*, owns
-some shards; see `shards`.
+That is how an order or a limit by key is kept. Each member owns some shards; see `shards`.
 
 One key must not stop the others, so claims skip a key:
 
 - while it is *hot*: many of its messages are in flight, because it has a backlog or waits for a retry;
-- until the next *tick*, the source's regular check of its queue, if another transaction has locked one of its rows;
+- until the next tick, if another transaction has locked one of its rows;
 - while a handler still runs with a row of it whose claim was lost;
-- while it is *held*: a row of the table ``held_key`` stops it until its retry is due (`Statements.release_and_hold`).
-
-In a fair queue, a row's priority is its *turn*, the round in which its key is served.
+- while it is a delayed key (`Statements.release_and_hold`).
 """
 
 from __future__ import annotations

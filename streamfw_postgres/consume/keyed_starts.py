@@ -1,9 +1,8 @@
 """`KeyedCursors`: claim cursors that never pass an available row with a key, so that no message overtakes one of its
 key.
 
-A *cursor* is the position in the index from which claims read one *range*, which is one priority or all turns of a fair
-queue; see `claim_cursors`. A row can appear before a cursor, because ids commit out of order. Plain cursors leave it to
-a later scan (a *tick*). With order by key, that would be too late.
+`claim_cursors` has the plain cursors. A row can appear before a cursor, because ids commit out of order. Plain cursors
+leave it to a later tick. With order by key, that would be too late.
 
 So these cursors are exact for the snapshot of the last claim. Each row stores the id of its transaction. The next claim
 finds the rows that were committed since that snapshot in an index, and starts before them. It reads each of them once,
@@ -16,8 +15,7 @@ Claims skip some keys, and the cursors then pass their rows. So for each skipped
 before, and go back there afterwards. We also keep how far they came, so that claims do not walk over the same backlog
 each time its key is skipped again.
 
-*Shards* are the shares of the keys that this process owns. `_current`, `_recent` and `_lagged` are the cursors of the
-base class and their older copies.
+`_current`, `_recent` and `_lagged` are the cursors of the base class and their older copies.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """SQL for subscriptions whose keys belong to one process each. `Statements` fills in the placeholders.
 
-Such a process is a *member*, and owns the *shards* into which the keys are hashed; see `shards`. All rows of its keys
-are available to it unless it has them in flight itself (``token <> all(..)``), whatever lease another process has left
-on them. A *hold* is a row of the table ``held_key``, which stops a key until its retry is due.
+All rows of a member's shards are available to it unless it has them in flight itself (``token <> all(..)``), whatever
+lease another process has left on them.
 
-``$1`` is the ``consumer``, the id of the group. ``{m}``, ``{n}`` and ``{k}`` stand for the numbers of the parameters
-with the tokens, the shards and the keys to skip.
+``$1`` is the ``consumer``. ``{m}``, ``{n}`` and ``{k}`` stand for the numbers of the parameters with the tokens, the
+shards and the keys to skip.
 """
 
 from __future__ import annotations

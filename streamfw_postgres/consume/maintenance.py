@@ -2,8 +2,6 @@
 
 A process may have many sources. So they time their calls alike (`next_aligned_time`), and `Combined` merges concurrent
 calls into one statement. Renewals have a session of their own, so that no slow statement delays them.
-
-A *member* is a process that owns some keys of a subscription; see `shards`. A ``consumer`` is the id of a group.
 """
 
 from __future__ import annotations

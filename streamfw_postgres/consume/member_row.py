@@ -1,6 +1,6 @@
 """`MemberRow`: the row of one source in the table ``member``. ``shards.py`` explains members, shards and permits.
 
-A random *token* identifies the row. Claims and settlements check that a row with this token exists. A member that has
+A random token identifies the row. Claims and settlements check that a row with this token exists. A member that has
 lost its shards never uses its token again, so that its late statements are refused.
 """
 

@@ -1,15 +1,13 @@
 """`Poller`: checks all idle queues of a process with one statement, and wakes the sources that have work.
 
-A poll is only a hint, and may report too many queues. The source's own claim and its own check of the queue (a *tick*)
-decide; see `timing`.
+A poll is only a hint, and may report too many queues. The source's own claim and its own tick decide; see `timing`.
 
-Regular polls find what notifications have missed. Extra polls serve a *burst* of commits, in which most commits are
-*silent*: they send no notification (``07_wakes.sql``). The server then sends the notification ``p=``, and polls take
-the place of the others. They follow each other closely for as long as they find *news*: rows that no notification has
-announced.
+Regular polls find what notifications have missed. Extra polls serve a burst, whose silent commits send no notification
+(``07_wakes.sql``). The server then sends the notification ``p=``, and polls take the place of the others. They follow
+each other closely for as long as they find *news*: rows that no notification has announced.
 
-With order by key, the keys are hashed into *shards*, which the processes (*members*) divide. All of them poll, so each
-polls less often. Without shards, one process is the *leader*, and the others *stand by*.
+With order by key, all members poll, so each polls less often. Without shards, one process is the leader, and the others
+stand by.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`QueueScanner`: sends the *ticks* of a source, its regular checks of the queue, when `timing` says so.
+"""`QueueScanner`: sends the ticks of a source when `timing` says so.
 
 A tick makes due rows available, and scans the queue from its start for rows that claims have missed. That scan walks
 over the dead rows that vacuum has not removed. There are many while a transaction is open for long somewhere on the

@@ -11,12 +11,6 @@ says when to claim, and divides the keys among processes. The form says how a cl
 The default is the lease; see `lease_source`. The two others have their own folders. Only the lease has *batching*: a
 source that keeps up with its queue sends its claims and acknowledgements in one statement with the other sources of the
 process. A source with a backlog sends its own statements.
-
-- A *tick* is the source's own regular check of its queue. A *poll* checks all idle queues of the process at once.
-- With an order or a limit by key, the keys are hashed into *shards*, which the processes (*members*) divide. The
-  *permits* of a limit are divided in the same way.
-- In a fair queue, a row's priority is its *turn*, the round in which its key is served.
-- The *pump* is the subscriber's loop, which runs the handlers.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """`MessageTable`: sends the statements by which a source renews and settles rows of streamfw's queue table.
 
 The core's `TableSource` calls it through the protocol `TableStatements`, which describes the methods. A `RowUpdate`
-says how one row is settled. Each statement checks the *token* that the claim has written into the row, so a row that
-another process has taken over is not changed. A row with our token is *ours*.
+says how one row is settled. Each statement checks the claim's token, so a row that another process has taken over is
+not changed. A row with our token is *ours*.
 
-An ordered source is a *member*, which owns some keys. When it releases a row that waits for a retry, it *holds* the
-key: a row of ``held_key`` stops the key until the retry is due.
+When a member releases a row that waits for a retry, the row's key becomes a delayed key.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """`ShardMembership`: divides the keys of a subscription, the permits of its limit, or both, among its processes.
 
-Order by key needs one process to handle all messages of a key. So the keys are divided into 60 *shards* by their hash,
-and each shard belongs to one *member*: a source in some process. A member has a row in the table ``member``, with a
-token, its shards and an expiry, which it renews. The expiry is by the database's clock. By its own clock, a member
-counts from before its request, so it gives up before others can have its shards.
+Order by key needs one process to handle all messages of a key. So the keys are divided into 60 shards, and each shard
+belongs to one member. A member has a row in the table ``member``, with a token, its shards and an expiry, which it
+renews. The expiry is by the database's clock. By its own clock, a member counts from before its request, so it gives up
+before others can have its shards.
 
 Every member takes free shards up to its fair share. A member that has too many *hands* some *over*:
 
@@ -18,9 +18,9 @@ A new member needs no clean-up. Its claims take all rows of its shards that it d
 former member has left. The settlements of a former member are refused, because they check its row. A claim locks this
 row until it commits, so a member cannot end during a claim.
 
-A *permit* is the right to run one handler under a `Limit`. Permits are divided in the same way. A member that has too
-many gives up those that it does not need any more. So the limit holds at every moment, also while members come and go.
-If the member is killed, its permits are free when its row expires.
+The permits of a `Limit` are divided in the same way. A member that has too many gives up those that it does not need
+any more. So the limit holds at every moment, also while members come and go. If the member is killed, its permits are
+free when its row expires.
 
 This module has the two tasks. `MemberRow` sends the statements for the row, and `OwnedShards` and `PermitShare` do the
 arithmetic.

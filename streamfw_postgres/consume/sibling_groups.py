@@ -1,8 +1,8 @@
 """Registers the groups that an app has for one queue together.
 
-Messages that are published before a queue has any group are *kept* for its first group. They belong to a row of the
-table ``consumer`` with an empty group name, which the first group takes over. If the app's groups were registered one
-by one, only the first would get these messages. So they are copied to the other groups in the same transaction.
+Messages that are published before a queue has any group are kept for its first group. They belong to a row of the table
+``consumer`` with an empty group name, which the first group takes over. If the app's groups were registered one by one,
+only the first would get these messages. So they are copied to the other groups in the same transaction.
 
 The copy waits for open transactions that have stored a kept message: see ``migrations/queues/13_first_groups.sql``.
 """

@@ -8,17 +8,15 @@ Rules for all of them:
 - A claim is a HOT update: it changes no column that is part of an index or its predicate.
 - A statement that settles a row checks the token, to prove that the row still belongs to the caller.
 
-`Statements` fills in the ``{placeholders}``. The parts of the ordered variants are in `keyed_statements`. A
-``consumer`` is the id of a group. A *tick* is a source's regular check of its queue (`timing`), a *member* is a process
-that owns some keys (`shards`), and a *turn* is the priority of a row in a fair queue (`schema.fair`).
+`Statements` fills in the ``{placeholders}``. The parts of the ordered variants are in `keyed_statements`.
 
 The main columns of the table ``message`` are:
 
 - ``run_at``: when a delayed row is due. It is null for an available row. Each of the two kinds has a partial index.
 - ``token`` and ``lease_until``: the claim that has the row (0: none), and when its lease ends.
 - ``recovered``: how often the row was claimed again after a lease had expired, which suggests a crash. While the row is
-  suspected of causing the crashes, a *level* is added to that count, such as `ALONE` (100): 102 means "two crashes,
-  and it last started alone". The column holds both, and the remainder by `ALONE` is the count; see
+  suspected of causing the crashes, a level is added to that count, such as `ALONE` (100): 102 means "two crashes, and
+  it last started alone". The column holds both, and the remainder by `ALONE` is the count; see
   `streamfw.brokerkit.suspects`.
 """
 
@@ -166,7 +164,7 @@ _LEASE_IS_FREE = "q.lease_until < now()"
 # again.
 _ACK = """delete from {schema}.message where id = any((select $1::bigint[])::bigint[])
   and token = any($2::bigint[]){fence}"""
-# A *fence*: the statement has an effect only while this process is still a member.
+# A fence: the statement has an effect only while this process is still a member.
 _MEMBER_FENCE = " and exists (select from {schema}.member o where o.consumer = ${n} and o.token = ${m})"
 
 # The parts of `SETTLE_OTHERS`. A retry without a delay is due now, which `requeued_mark_sql` writes as ``-infinity``.

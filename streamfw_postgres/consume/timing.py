@@ -2,20 +2,19 @@
 
 It does no I/O. The source, its scanner and the poller report events here, and read what is due.
 
-Which process claims a new message? Processes with the same subscriptions elect a *leader* (`sessions.election`), and
-only its sources react to a notification. The others *stand by*. Without a leader all react to it, and the first claim
-wins. A process that publishes also wakes its own sources. Subscriptions with an order or a shared limit have no leader.
-If they have keys, the owner of a key claims its messages (`shards`). With advisory locks, any process may lock a free
-key.
+Which process claims a new message? Processes with the same subscriptions elect a leader (`sessions.election`), and only
+its sources react to a notification. The others stand by. Without a leader all react to it, and the first claim wins. A
+process that publishes also wakes its own sources. Subscriptions with an order or a shared limit have no leader. If they
+have keys, the owner of a key claims its messages (`shards`). With advisory locks, any process may lock a free key.
 
 When does it claim? A notification causes a claim at once. Claims repeat until one is empty, and from then on one claim
 per notification is enough. Notifications are only hints, so each queue is also checked every 1 to 1.3 times `poll`:
 
-- A busy source sends a *tick* (`queue_scanner`). It makes due rows available, and finds rows that lie before the
-  cursors from which claims read. A known due time brings the tick forward.
-- After a tick that finds nothing, the source *relies on the poller*, and sends no ticks. One *poll* (`polling`) checks
-  all such idle queues of the process. A finding causes a tick and a claim. A *batched* claim (`batching`), which
-  shares a statement with other queues, needs no tick, because it reads its queue from the start.
+- A busy source sends a tick (`queue_scanner`). It makes due rows available, and finds rows that lie before the cursors
+  from which claims read. A known due time brings the tick forward.
+- After a tick that finds nothing, the source *relies on the poller*, and sends no ticks. One poll (`polling`) checks
+  all such idle queues of the process. A finding causes a tick and a claim. A *batched* claim (`batching`), which shares
+  a statement with other queues, needs no tick, because it reads its queue from the start.
 
 The state answers three separate questions. These events change the answers:
 
@@ -33,9 +32,8 @@ The state answers three separate questions. These events change the answers:
 3. Must a wanted claim wait? It does while `is_paused`, which each tick reads from the database, and until
    `no_claim_before`, which a busy relay sets after a claim.
 
-Two rules delay a claim, so that it gets more rows. In a *burst* of commits, most send no notification, and frequent
-polls start the claims. And a busy *relay*, which forwards an outbox's messages, claims only every
-`RELAY_SPACING_SECONDS` seconds.
+Two rules delay a claim, so that it gets more rows. In a burst, frequent polls start the claims. And a busy relay claims
+only every `RELAY_SPACING_SECONDS` seconds.
 
 What if the leader is frozen? It stays elected until the server ends its session, after 15 s. But the others go on
 polling, and claim each row that is a quarter of `poll` old. So a message waits at most 1.6 times `poll`, plus the time

@@ -2,14 +2,12 @@
 
 The first statement deletes the messages' rows and checks their token, which proves that the leases are still ours. From
 then on the open transaction replaces the lease, because no other session can lock the rows, however long the handler
-takes. A *shared* transaction, which serves several handler calls, knows its rows only at the end, so it deletes them
-with the commit.
+takes. A shared transaction, which serves several handler calls, knows its rows only at the end, so it deletes them with
+the commit.
 
-If the subscriber has an inbox, the transaction also inserts a *mark*, the record by which the inbox knows a handled
-message.
+If the subscriber has an inbox, the transaction also inserts its mark.
 
-A *script* is a list of statements that are sent in one round trip. The base classes have the connection (`link`) and
-the steps that do not depend on the table.
+The base classes have the connection (`link`) and the steps that do not depend on the table.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Reads the definition of an *own table* from the Postgres catalog.
+"""Reads the definition of an own table from the Postgres catalog.
 
-An own table belongs to the user's service, and streamfw uses it as a queue. Its column types, indexes and privileges
-decide which SQL is generated, and whether a subscriber can work at all. One statement returns all of it as a single
-JSON value, so that any driver can send it.
+The table's column types, indexes and privileges decide which SQL is generated, and whether a subscriber can work at
+all. One statement returns all of it as a single JSON value, so that any driver can send it.
 """
 
 from __future__ import annotations

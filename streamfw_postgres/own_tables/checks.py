@@ -1,11 +1,10 @@
-"""Checks that an *own table*, a table of the user's service, can be used as a queue on Postgres.
+"""Checks that an own table can be used as a queue on Postgres.
 
 The checks compare the user's description of the table (`QueueTable`) with its definition in the catalog (`TableInfo`).
-Each *mistake* is a sentence for the user, and all mistakes are raised together. The checks that hold for every database
-are in `streamfw.brokerkit.own_tables.validation`.
+All mistakes are raised together. The checks that hold for every database are in
+`streamfw.brokerkit.own_tables.validation`.
 
-A *role* is the purpose that the `QueueTable` gives a column, such as `due` or `attempts`. `WRITTEN_ROLES` are the roles
-whose columns a subscriber writes.
+`WRITTEN_ROLES` are the roles whose columns a subscriber writes.
 """
 
 from __future__ import annotations

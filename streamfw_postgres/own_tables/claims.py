@@ -1,10 +1,8 @@
-"""Builds the SQL that claims and reads rows of an *own table*: a table of the user's service that is used as a queue.
+"""Builds the SQL that claims and reads rows of an own table.
 
-The user gives each relevant column a *role*, such as `key` or `due`, and `sql["key"]` is the column with that role. A
-row is *pending* while it belongs to the queue and is not finished. It is *ready* if it is also due and has no valid
-lease.
+`sql["key"]` is the column with the role `key`. A pending row is *ready* if it is due and has no valid lease.
 
-A claim takes ready rows, so that no other process gets them. It has one of three *forms*:
+A claim takes ready rows, in one of three forms:
 - Lease: `claim_by_lease` and `claim_keys_by_lease` write an expiry into the rows.
 - Row lock: `claim_by_row_lock` locks the rows until its transaction ends.
 - Advisory lock: `try_lock_rows` or `try_lock_keys` takes the locks. Then `read_locked_rows` or `read_locked_keys` reads

@@ -1,9 +1,8 @@
 """Builds the SQL that `streamfw postgres ddl` prints: a table that fits the user's `QueueTable`, its indexes, and a
 trigger that wakes its subscribers.
 
-A `QueueTable` describes a table of the user's service that is used as a queue. It gives each relevant column a *role*,
-such as `due` or `attempts`. Several subscribers can describe the same table, and each description is a `Reader`. The
-table gets the columns of all readers, and a column for each further field of the handlers' message types.
+Several subscribers can describe the same table, and each description is a `Reader`. The table gets the columns of all
+readers, and a column for each further field of the handlers' message types.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finds the due, unclaimed rows of an *own table*: a table of the user's service that is used as a queue.
+"""Finds the due, unclaimed rows of an own table.
 
 These are the rows that a subscriber should have claimed; see `Source.due_messages`. They are found by plain reads that
 do not depend on the state of the subscriber's claims, so they also show rows that its claims miss.

@@ -1,4 +1,4 @@
-"""Builds and sends the SQL that publishes into an *own table*: a table of the user's service that is used as a queue.
+"""Builds and sends the SQL that publishes into an own table.
 
 The statements must run on any driver, because they may be part of a caller's transaction. So all rows travel as one
 JSON text, and the server converts each value to its column's type.

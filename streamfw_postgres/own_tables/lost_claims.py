@@ -1,5 +1,4 @@
-"""Finds the rows of a claim whose reply was lost, in an *own table*: a table of the user's service that is used as a
-queue.
+"""Finds the rows of a claim whose reply was lost, in an own table.
 
 If the connection breaks during a claim by lease, the server may have leased rows that this process never received. They
 must be told apart from the rows of other claims. How that works depends on the table:

@@ -1,5 +1,4 @@
-"""Finds *obstacles*: single rows that make a whole claim fail, in a table of the user's service that is used as a
-queue.
+"""Finds *obstacles*: single rows that make a whole claim fail, in an own table.
 
 For example, the user's SQL for the body (`query=`) raises an error for one row, or a constraint or trigger refuses the
 write of its lease. Every claim that includes this row fails, and the server's error does not say which row it is.

@@ -1,9 +1,8 @@
-"""Opens subscriptions to *own tables*: tables of the user's service that are used as queues.
+"""Opens subscriptions to own tables.
 
 Opening has three steps. The table's definition is read from the catalog and checked. The server plans the user's SQL
-(`where=`, `query=`, and the *hooks* `on_done=`, `on_retry=` and `on_dead=`), so that errors show at the start and not
-with the first message. Then the source for the table's *form* is created, which claims rows by lease, by row lock or by
-advisory lock.
+(`where=`, `query=`, and the hooks), so that errors show at the start and not with the first message. Then the source
+for the table's form is created.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""Publishes into *own tables*, tables of the user's service that are used as queues, outside of any caller's
-transaction.
+"""Publishes into own tables, outside of any caller's transaction.
 
 Concurrent calls for one table share an `insert`. One bad row must not fail the other messages. So if the server refuses
 a value, the rows are split in halves and sent again until the bad row is alone.

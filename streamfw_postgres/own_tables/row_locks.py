@@ -1,5 +1,4 @@
-"""The transactions that claim rows of an *own table* by locking them. An own table belongs to the user's service, and
-is used as a queue.
+"""The transactions that claim rows of an own table by locking them.
 
 In the row lock form, a claim is an open transaction: it begins, locks rows with `skip locked`, and later commits their
 outcomes. If the process dies, the server rolls back, and the rows are free again.

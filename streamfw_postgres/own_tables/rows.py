@@ -1,15 +1,10 @@
-"""Claims, renews and settles the rows of an *own table*: a table of the user's service that is used as a queue.
+"""Claims, renews and settles the rows of an own table.
 
 Each subscription has one `OwnRows`. Its source calls it to claim rows, to renew their leases while handlers run, and to
-write their outcomes. The SQL comes from `ClaimSql` and `SettleSql`. Rows are held in one of three *forms*: by a lease,
-a row lock or an advisory lock.
+write their outcomes. The SQL comes from `ClaimSql` and `SettleSql`.
 
-- A *fence* is a fencing token: the value by which a statement proves that this process still owns a row. It is the
-  token or the end time of the row's lease. A row has several possible fences if the result of a renewal is unknown. A
-  row that is held by a lock has none.
-- A *hook* is the user's own SQL for an outcome, such as `on_done`.
-- A *move* is a change to another server, as in a failover.
-- A *suspect* is a row that may have crashed its process.
+A row's fence is the token or the end time of its lease. A row has several possible fences if the result of a renewal is
+unknown, and none if it is claimed by a lock. A *move* is a change to another server, as in a failover.
 """
 
 from __future__ import annotations

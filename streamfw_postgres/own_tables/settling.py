@@ -1,13 +1,9 @@
-"""Builds the SQL that renews and settles rows of an *own table*: a table of the user's service that is used as a queue.
+"""Builds the SQL that renews and settles rows of an own table.
 
-To settle a row is to write its outcome: it is done, dead, to be retried, or released. `OwnRows` sends the statements.
-Their first parameters are arrays with one element per row: the ids, and usually the fences. In the SQL, a parameter
-such as `fence` becomes the column `streamfw_fence`.
+`OwnRows` sends the statements. Their first parameters are arrays with one element per row: the ids, and usually the
+fences. In the SQL, a parameter such as `fence` becomes the column `streamfw_fence`.
 
-- A *fence* is a fencing token: the value by which a statement proves that this process still owns a row.
-- A *role* is the purpose of a column, such as `due` or `attempts`.
-- A *hook* is the user's own SQL for an outcome, such as `on_done`.
-- A *script* is a list of statements with their values as literals, so that they can be sent in one round trip.
+A script has the values of its statements as literals.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""The sources for an *own table*: a table of the user's service that is used as a queue.
+"""The sources for an own table.
 
-A source fetches and settles the messages of one subscription. There is one function for each *form*, the way in which
-claimed rows are kept from other processes:
+There is one function for each form:
 - `lease_source` writes an expiry into the rows.
 - `advisory_source` holds advisory locks on one session.
 - `row_lock_source` keeps the rows locked in an open transaction.

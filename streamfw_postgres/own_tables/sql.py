@@ -1,11 +1,10 @@
-"""`TableSql`: the SQL fragments from which all statements for an *own table* are built.
+"""`TableSql`: the SQL fragments from which all statements for an own table are built.
 
-An own table belongs to the user's service, and is used as a queue. The user's `QueueTable` gives each relevant column a
-*role*, such as `due` or `attempts`. The types vary: a time may be a timestamp or whole seconds, and `done` may be a
-time or a flag. This class hides these differences.
+The types of the columns vary: a time may be a timestamp or whole seconds, and `done` may be a time or a flag. This
+class hides these differences.
 
-A *fence* is a fencing token: the value by which a statement proves that this process still owns a row. It is the
-claim's token if the table has a token column, and otherwise the end of the row's lease in microseconds.
+A row's fence is the claim's token if the table has a token column, and otherwise the end of the row's lease in
+microseconds.
 
 The table keeps its own name in each statement, because the user's SQL may refer to it. Our relations and their columns
 begin with ``streamfw_``. An id travels as an integer if it is one, and otherwise as text.
@@ -297,7 +296,7 @@ class TableSql:
 
     @property
     def marks_leases(self) -> bool:
-        """Whether a claim encodes a part of its token, the *mark*, in the end time of its leases.
+        """Whether a claim encodes a part of its token, the mark, in the end time of its leases.
 
         A claim whose reply was lost can then find its rows, although the table has no token column. The mark is `token
         % _MARK_MODULUS`. The end of the lease is rounded up until its microseconds have the same remainder. So this

@@ -1,12 +1,11 @@
-"""A handler's transaction for rows of an *own table* that are held by a lease or an advisory lock. An own table belongs
-to the user's service, and is used as a queue.
+"""A handler's transaction for rows of an own table that are claimed by a lease or an advisory lock.
 
-The first statement locks the rows, and checks by their fencing token that this process still owns them. The last
-statements acknowledge the rows, so the handler's writes and the acknowledgement commit together. In between, the
-handler can read and change its row, and refer to it.
+The first statement locks the rows, and checks by their fence that this process still owns them. The last statements
+acknowledge the rows, so the handler's writes and the acknowledgement commit together. In between, the handler can read
+and change its row, and refer to it.
 
-A *shared* transaction (`terms.shared`) serves several handler calls. It knows its rows only at the end, so it both
-locks and acknowledges them then.
+A shared transaction (`terms.shared`) serves several handler calls. It knows its rows only at the end, so it both locks
+and acknowledges them then.
 """
 
 from __future__ import annotations

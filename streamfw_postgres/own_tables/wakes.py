@@ -1,5 +1,4 @@
-"""Wakes the subscribers of an *own table*, a table of the user's service, when another program's transaction commits
-rows into it.
+"""Wakes the subscribers of an own table when another program's transaction commits rows into it.
 
 Such a transaction calls the SQL function ``wake_table``, which is in ``migrations/table_wakes/01_trigger.sql``. The
 notification must wait for the commit, which a deferred trigger does (see ``migrations/queues/07_wakes.sql``). streamfw

@@ -1,1 +1,4 @@
-"""Publishing to queue tables, and waking subscribers."""
+"""Publishing to queue tables, and waking subscribers.
+
+A *kept* message is stored even if its queue has no subscriber yet, and waits for the first group.
+"""

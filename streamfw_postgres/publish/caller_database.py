@@ -4,8 +4,8 @@ With ``publish(.., using=connection)``, messages are written in the caller's own
 subscriber would get them. The caller's object may offer several connections, the *candidates*.
 
 A candidate with the broker's address is accepted without a statement. A different address may still lead to the same
-database, through a pooler or another host name. Then both connections query their *identity*: the database's name and
-the server's start time. That happens once per process and host.
+database, through a pooler or another host name. Then both connections query their identity. That happens once per
+process and host.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Writes messages of an outbox into the write-ahead log, in the transaction that publishes them.
 
-A *relay* reads them through a logical replication slot, and forwards them to a broker. Without that slot they would be
+A relay reads them through a logical replication slot, and forwards them to a broker. Without that slot they would be
 lost, so they are refused.
 """
 

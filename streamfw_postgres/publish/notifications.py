@@ -10,7 +10,7 @@ instead: see ``migrations/queues/07_wakes.sql``.
 A payload is one letter for its kind, and then a queue, as in ``n=orders``. The queue is written as ``=name``, or as
 ``#sha256`` if the name is too long for a payload (8,000 bytes). These are the kinds:
 - ``n``: there are new messages.
-- ``c``: delayed or old messages were committed. They may lie before the position at which a source's claims start.
+- ``c``: delayed or old messages were committed. They may lie before the cursor at which a source's claims start.
 - ``d``: a delayed or returned message is available.
 - ``p=``, without a queue: commits to any queue may send no notification for now.
 """

@@ -1,8 +1,8 @@
 """The SQL statements that store messages in streamfw's queue table, ``message``.
 
 Each subscriber group of a queue has a row in ``consumer``, and gets its own copy of each message. A queue without
-subscribers has a placeholder group with an empty name, which keeps messages for later groups. Only *kept* messages may
-be stored there. A queue without any row in ``consumer`` is *unknown*. `receivers_sql` finds a message's groups.
+subscribers has a placeholder group with an empty name, which keeps messages for later groups. Only kept messages may be
+stored there. A queue without any row in ``consumer`` is *unknown*. `receivers_sql` finds a message's groups.
 
 The *content* of a message is its id, key, headers and body.
 """

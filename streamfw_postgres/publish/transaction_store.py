@@ -1,7 +1,7 @@
 """Stores messages in a transaction that is already open: a handler's, or the caller's own.
 
-The messages go into streamfw's queue table. A *kept* message is stored even if its queue has no subscriber yet, so its
-queue is registered if it is unknown. Any other message is refused if its queue has no subscriber.
+The messages go into streamfw's queue table. The queue of a kept message is registered if it is unknown. Any other
+message is refused if its queue has no subscriber.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 A message is named by its id or by its unique key. It has one row per subscriber group, and only the rows that no
 process has claimed are changed.
 
-In an ordered queue, a message that waits for its retry *holds* its key: a row of ``held_key`` keeps the later messages
-of that key from being claimed until then.
+In an ordered queue, the key of a message that waits for its retry is a delayed key.
 """
 
 from __future__ import annotations

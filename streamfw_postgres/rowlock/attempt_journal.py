@@ -1,8 +1,8 @@
 """Counts the deliveries of rows that were locked by a process that died.
 
-In the row lock form, a *claim* is a transaction that locks some rows while their handlers run. A row lock writes
-nothing into its row, and no other session can write the row while the lock lasts. So if a process dies, its rows look
-as if they had never been delivered, and a message that kills its process would do so for ever.
+In the row lock form, a claim is a transaction that locks some rows while their handlers run. A row lock writes nothing
+into its row, and no other session can write the row while the lock lasts. So if a process dies, its rows look as if
+they had never been delivered, and a message that kills its process would do so for ever.
 
 Therefore, with ``attempts=``, each claim lists its rows in an *entry* of the table ``claim_journal``:
 1. The entry is committed on *another* connection before the first handler starts.

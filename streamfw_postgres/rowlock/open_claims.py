@@ -7,7 +7,7 @@ goes through these states:
    the unfinished rows a lease. `settle_late` handles the outcomes that arrive afterwards.
 3. Ended: the transaction is over, and the connection is free.
 
-A claim is *lost* if its connection ends before the commit. Its rows are then free for other processes. The module
+A claim is lost if its connection ends before the commit. Its rows are then free for other processes. The module
 `source` explains the whole form.
 """
 
@@ -133,7 +133,7 @@ class OpenClaims:
     async def settle_late(self, late: list[Settlement]) -> Sequence[SettleError]:
         """Settle rows whose claim is over: they have a lease, or are lost.
 
-        A row of a lost claim is an error, unless its handler has succeeded. Such a *late success* is passed to
+        A row of a lost claim is an error, unless its handler has succeeded. Such a late success is passed to
         `settle_late_successes`, so that the message need not be handled again.
         """
         leased: list[Settlement] = []

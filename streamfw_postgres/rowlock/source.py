@@ -1,17 +1,16 @@
 """The source that claims a queue's rows by row locks: an open transaction holds them until their outcomes are
 committed.
 
-A few connections (by default two) take turns. While the rows of one claim are handled, the next claim is under way.
+A few connections (by default two) alternate. While the rows of one claim are handled, the next claim is under way.
 `settle` records the outcomes. When the last row of a claim is settled, one commit writes all of them and begins the
 connection's next transaction ("commit and chain"). If there is nothing to claim, no new transaction begins, because an
 open one would keep table locks and show up in monitoring.
 
 The connections borrow their sessions from the process's pool while they have a transaction. If `pool_size` sessions are
-lent already, rows are claimed by lease instead, so no queue waits for another. A *lease* is an expiry that is written
-into the row and renewed, and `TableSource` implements it.
+lent already, rows are claimed by lease instead, so no queue waits for another. `TableSource` implements the lease.
 
 A claim ends after one second at the latest. Unfinished rows then get a lease in the same commit. Some rows are released
-at once and claimed again by lease: rows with large bodies, and *suspects*, which may have crashed a process.
+at once and claimed again by lease: rows with large bodies, and suspects.
 
 If a connection is lost, its rows are lost at that moment. Their deliveries are marked as lost, and uncommitted outcomes
 have no effect, so another process handles the messages again.

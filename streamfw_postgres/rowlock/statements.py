@@ -58,7 +58,7 @@ _FRAGMENTS_FOR_LOCKED_ROWS = {
 }
 
 # Writes a claim's entry into the journal of attempts. $1 consumer, $2 token, $3 transaction, $4 ids. Returns the ids in
-# the *abandoned* entries, whose transaction was rolled back, with tokens from $5 to $6, or from $7 on.
+# the abandoned entries, whose transaction was rolled back, with tokens from $5 to $6, or from $7 on.
 #
 # The commit need not wait for the disk: a crash of the *server* ends the session as well, and only forgets that a
 # delivery had begun. The subqueries hide the bounds, or the server would plan the statement for each claim.

@@ -4,12 +4,11 @@ The URL names an external server, or a directory for an embedded one. An embedde
 it is killed, the next connection starts it again.
 
 After a failover, the former primary may be frozen, or stay up. Its sessions then meet no error, or only after their
-time limit, which can be minutes. So each new session reads the *identity* of its server. The first session that reaches
+time limit, which can be minutes. So each new session reads the identity of its server. The first session that reaches
 another server ends all sessions of the former one. A process may have no other reason to connect, as during a
 migration. So while one of our statements waits long for its reply, a connection is opened just for this check.
 
-A *pooler* is a proxy such as PgBouncer. In transaction mode it gives each transaction another server process, so such
-sessions are `PoolerSession`s.
+In transaction mode, a pooler gives each transaction another server process, so such sessions are `PoolerSession`s.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Elects the one process that reacts to notifications of new messages.
 
-If all processes claimed after each notification, they would compete for the same row. So one process, the *leader*,
+If all processes claimed after each notification, they would compete for the same row. So one process, the leader,
 reacts, and the others stand by. The election uses advisory locks on the session that listens, and no statement waits
 for a lock. `Listener` calls `LeaderElection.step` in a loop.
 

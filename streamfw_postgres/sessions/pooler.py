@@ -8,8 +8,8 @@ transaction. ``begin`` and ``commit`` around the statement would triple the roun
 keep its locks.
 
 After a failover, a pooler can also lead a session to another server without ending it. So the settings come with a
-*guard*: an expression that fails on any other server. The session then reports the new server, and sends its statement
-again. A session that still waits for the former server is ended.
+guard. If it fails, the session reports the new server, and sends its statement again. A session that still waits for
+the former server is ended.
 
 The class overrides private methods of asyncpg.
 """

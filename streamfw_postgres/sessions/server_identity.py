@@ -1,8 +1,6 @@
 """Identifies a server by its start time, so that a failover behind one address is noticed.
 
-An *identity* is a text such as `1700000000.123456@base/5/1259`: the server's start time, and a path that identifies the
-database. A *guard* is an SQL expression that fails on a server with another identity. `PoolerSession` sends it with
-each transaction.
+An identity is a text such as `1700000000.123456@base/5/1259`. `PoolerSession` sends a guard with each transaction.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
 """Finds out whether the server still works on a statement that has no reply, and ends the session if it does not.
 
-A handler's statement may take any time, so a missing reply proves nothing. But if the network has dropped the statement
-or its reply, the session is idle on the server and keeps its locks. Such a session is *silent*. `end_if_silent` looks
-it up in `pg_stat_activity`, from a new connection.
+A handler's statement may take any time, so a missing reply proves nothing. But a silent session keeps its locks.
+`end_if_silent` looks it up in `pg_stat_activity`, from a new connection.
 
-A pooler reports a made-up process id. Behind a pooler, a handler's transaction therefore holds an advisory lock as its
-*mark*, which `pg_locks` lists with the real process id.
+A pooler reports a made-up process id, but `pg_locks` lists the transaction's mark with the real one.
 
 There are two limits. For another user's session, the server only shows whether it exists, unless the broker's user has
 ``pg_read_all_stats``. And a ``copy`` that has begun counts as active for as long as the server has its session.
