@@ -1,4 +1,9 @@
-"""MySQL and MariaDB broker for streamfw: queues in tables, for ``mysql`` and ``mariadb`` URLs."""
+"""MySQL and MariaDB broker for streamfw: queues in tables, for ``mysql`` and ``mariadb`` URLs.
+
+- A *link* is one of our connections. A *script* is one or more statements that are sent in one round trip.
+- Each session holds a named lock (``get_lock``) with a unique name, its *token*. The *reaper* kills the server sessions
+  whose client is gone.
+"""
 
 from typing import Annotated, TypeAlias
 

@@ -1,9 +1,7 @@
 """`MySqlBroker`: the options of a MySQL or MariaDB database, and what it can do. The I/O is in `MySqlConnection`.
 
-Messages are rows, either in streamfw's *standard table* (`Queue`) or in an *own table* of the user's service
-(`QueueTable`). A subscription claims rows in one of two *forms*: it writes an expiring *lease* into them, or it holds
-their *row locks* in an open transaction. The capabilities depend on the form. A *mistake* is a configuration error that
-is reported when the app is built.
+Messages are rows, either in the standard table (`Queue`) or in an own table (`QueueTable`). A subscription claims them
+by lease or by row locks, and the capabilities depend on that form.
 """
 
 from __future__ import annotations

@@ -3,9 +3,8 @@
 The connection may belong to any MySQL driver and have any settings. So each use first checks that it leads to the
 broker's database, and switches the session's variables for our statements if it has to.
 
-The caller's connection is the *driver* here. *Work* is an async function that runs statements on a `MySqlSession`,
-which sends them through that driver. All work passes through `CallerTransaction._run_on`. The *standard tables* are
-streamfw's queue tables, and an *own table* is a table of the user's service that serves as a queue.
+The caller's connection is the *driver* here. A `MySqlSession` sends the statements of work through that driver. All
+work passes through `CallerTransaction._run_on`.
 """
 
 from __future__ import annotations

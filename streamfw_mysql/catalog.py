@@ -1,9 +1,6 @@
 """Reads the layout of an own table from ``information_schema``, and checks that the table can serve as a queue.
 
-An *own table* belongs to the user's service, and `QueueTable` describes it. Its *layout* (`OwnLayout`) has the columns,
-types and indexes from which the SQL for claims and inserts is built. A column's *role* is the option of `QueueTable`
-that names it, such as ``due`` or ``done``. A *mistake* is a sentence that tells the user why the table or an option is
-unfit.
+The layout (`OwnLayout`) has the columns, types and indexes from which the SQL for claims and inserts is built.
 
 A publisher calls `read_publisher_layout`, and a subscriber calls `read_subscriber_layout`, which checks more. The rules
 here are specific to MySQL. The rules for all databases are in `validation`.

@@ -1,7 +1,7 @@
 """`TypedColumn`: reads the MySQL type of a column in a service's own table, and converts values to and from it.
 
-An *own table* is a table of the user's service that serves as a queue. `catalog` creates one `TypedColumn` for each of
-its columns. The conversions that all databases share are in the base class `OwnColumn`.
+`catalog` creates one `TypedColumn` for each column. The conversions that all databases share are in the base class
+`OwnColumn`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """`Link`: one asyncmy connection, whose statements have a time limit and raise the errors of streamfw.
 
-`Login` opens links, and `LinkPool` reuses them. A *script* is one or more statements that are sent in one round trip.
-After a timeout or a cancellation, the reply to a script may still arrive, so the link is aborted instead of being used
-again.
+`Login` opens links, and `LinkPool` reuses them. After a timeout or a cancellation, the reply to a script may still
+arrive, so the link is aborted instead of being used again.
 
 The attributes of `_raw` with a leading underscore are private parts of asyncmy; `private` lists them.
 """

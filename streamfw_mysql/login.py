@@ -1,9 +1,8 @@
 """Opens MySQL connections: chooses TLS, reads the current password, and sets up the session.
 
-The pools call `Login.connect`, which returns a `Link`, our wrapper of an asyncmy connection. Each new session takes a
-named lock (``get_lock``) with a unique name, its *token*. If a connection breaks, the server may keep its session and
-that session's locks. `Login.abandon` then records the token, and the *reaper* (`reaper.py`) finds the session by that
-token and kills it.
+The pools call `Login.connect`, which returns a `Link`. Each new session takes its token. If a connection breaks, the
+server may keep its session and that session's locks. `Login.abandon` then records the token, and the reaper
+(`reaper.py`) finds the session by that token and kills it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A pool of connections (`Link`). A broken connection is replaced when the next one is needed.
 
 `MySqlDatabase` has one pool for each purpose. If a connection comes back broken, the server may still hold its session
-and its locks. So the pool reports it to the *reaper* (`reaper.py`), which kills that session.
+and its locks. So the pool reports it to the reaper (`reaper.py`), which kills that session.
 """
 
 from __future__ import annotations

@@ -4,9 +4,8 @@ If a connection breaks without the server noticing, the server keeps the session
 ``wait_timeout``. `MySqlConnection` calls `Reaper.step` in a loop, which handles two cases with MySQL's named locks
 (``get_lock``).
 
-First case: this process has *abandoned* a broken connection. Each session holds a named lock with a unique name, its
-*token*. ``kill is_used_lock(token)`` finds and ends the session in one statement. A session id would be unsafe, because
-behind a proxy or after a failover it could name another session.
+First case: this process has abandoned a broken connection. ``kill is_used_lock(token)`` finds and ends its session in
+one statement. A session id would be unsafe, because behind a proxy or after a failover it could name another session.
 
 Second case: another process has vanished. The server soon ends most sessions of that process, because their
 ``wait_timeout`` is short. But the session of a handler has a long timeout, because a handler may be idle for long. So

@@ -1,9 +1,9 @@
 """Claims messages on MySQL by row locks, for subscribers with ``form="rowlock"``.
 
-A *claim* is an open transaction that has selected its rows ``for update skip locked``. The other form writes an
-expiring lease into the rows instead. A claim ends when it writes the outcomes of its rows and commits. Rows whose
-handlers are slow get a lease at that commit, if the table has a column for it. A transactional handler runs inside the
-claim's transaction.
+A claim is an open transaction that has selected its rows ``for update skip locked``. The other form writes an expiring
+lease into the rows instead. A claim ends when it writes the outcomes of its rows and commits. Rows whose handlers are
+slow get a lease at that commit, if the table has a column for it. A transactional handler runs inside the claim's
+transaction.
 
 The rules that databases share are in `streamfw.brokerkit.own_tables.row_locks`. This module supplies the transactions:
 `_ClaimTransaction` for a claim, and `_RowLockUnit` for a handler's part of it.

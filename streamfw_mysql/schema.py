@@ -1,6 +1,6 @@
 """Creates and updates streamfw's tables in a MySQL database.
 
-`MIGRATIONS` has the SQL files as a list of statements, the *steps*. There is no table of applied steps: `missing_steps`
+`MIGRATIONS` has the SQL files as a list of statements, the steps. There is no table of applied steps: `missing_steps`
 compares the steps with the tables, indexes and columns that exist. The table ``streamfw_format`` holds the version of
 the stored format, which `check_format` compares with this release.
 """

@@ -1,7 +1,7 @@
 """A `Session` that saves round trips: a statement whose result is not needed is sent together with the next one.
 
 `MySqlSession` implements the `Session` on which the code that all SQL brokers share runs its statements. For example,
-``start transaction``, some inserts and ``commit`` go to the server in one round trip, as one *script*. An error of a
+``start transaction``, some inserts and ``commit`` go to the server in one round trip, as one script. An error of a
 deferred statement is therefore raised by a later call.
 """
 

@@ -16,9 +16,7 @@ Above read committed, the first read without locks fixes the snapshot of a trans
 locks a row afterwards would still read what was there before it got the lock. So until the handler has ended, such
 reads of ours run on another connection.
 
-*Work* is an async function that runs streamfw's statements on a session. A `Link` is one of our connections. A *lender*
-is the adapter of an ORM, and a *loan* is the connection that it supplies for one transaction (`LentLink`). The *reaper*
-kills the server sessions of abandoned transactions.
+A `LentLink` is the connection of a loan.
 """
 
 from __future__ import annotations

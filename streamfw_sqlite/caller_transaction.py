@@ -2,10 +2,9 @@
 
 The message is inserted on the caller's connection, so it is committed or rolled back together with the caller's data.
 That connection may be one of sqlite3, aiosqlite, Django or SQLAlchemy. The base class `SqlCallerUnit` finds the
-*driver's* connection inside it. The app may never have run, so a write first creates any missing tables.
+driver's connection inside it. The app may never have run, so a write first creates any missing tables.
 
-*Work* is a coroutine function that runs statements on a `Session`. `perform` runs it on a sqlite3 connection, without
-an event loop.
+`perform` runs work on a sqlite3 connection, without an event loop.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Describes one column of an *own table*, which is a user's table that a subscriber reads as a queue.
+"""Describes one column of an own table.
 
 SQLite does not enforce types. A time, for example, may be a number or a text in several spellings. So `column_facts`
-infers a column's *kind* from its declared type, its default and its *role*, which is the option of `QueueTable` that
-names it, such as ``due``. `DeclaredColumn` then builds the SQL expressions and values that fit how the column stores
-its data.
+infers a column's *kind* from its declared type, its default and its role. `DeclaredColumn` then builds the SQL
+expressions and values that fit how the column stores its data.
 
 SQLite rewrites a whole row when its size changes, as in a retry. So large values are cheaper in a second table.
 """

@@ -1,7 +1,7 @@
 """`ConnectionThread`: a thread with one connection to the SQLite file, so that blocking calls stay out of the event
 loop.
 
-`SqliteDatabase` has two of them: the *reader* and the *writer*. Callers queue functions with `call`, and get futures.
+`SqliteDatabase` has two of them: the reader and the writer. Callers queue functions with `call`, and get futures.
 
 SQLite cannot notify us of new rows. So between calls, the writer also polls ``pragma data_version``, which changes when
 another connection has committed. The *log* in this module is SQLite's write-ahead log, the file ``-wal``.

@@ -1,8 +1,7 @@
 """`SqliteDatabase`: runs the statements of the shared SQL broker code on an SQLite file.
 
-That code passes *work*: a coroutine function that runs statements on a session. One thread runs the reads, and another
-one the writes. SQLite allows one writer at a time, so writes and the transactions of handlers take *turns* through a
-`WriteLock`. The module `transaction` explains that.
+One thread runs the work that reads, and another one the work that writes. Writes get the write slot from a `WriteLock`.
+The module `transaction` explains that.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Reads the columns and indexes of an *own table*, and checks that a subscriber can read it as a queue.
+"""Reads the columns and indexes of an own table, and checks that a subscriber can read it as a queue.
 
-An own table is a table of the user's service, described by a `QueueTable`. `read_layout` collects the *facts* about it
-from SQLite's catalog, and returns an `OwnLayout`, from which the statements for that table are built.
-`read_subscriber_layout` adds the checks for a subscriber. The rules in `validation` are shared by all databases, and
-return *mistakes*: sentences about what is wrong.
+`read_layout` collects the *facts* about the table from SQLite's catalog, and returns an `OwnLayout`, from which the
+statements for that table are built. `read_subscriber_layout` adds the checks for a subscriber. The rules in
+`validation` are shared by all databases, and return mistakes.
 """
 
 from __future__ import annotations

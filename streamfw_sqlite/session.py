@@ -1,8 +1,8 @@
 """Adapts the SQL broker code that SQLite shares with MySQL to sqlite3.
 
-That code is written as *work*: a coroutine function that runs statements on a `Session`. With MySQL, work awaits the
-network. Here the session's methods block and never suspend, so `perform` can run work to its end in the calling thread,
-without an event loop. `SqliteDialect` supplies the SQL that differs between the databases.
+That code is written as work. With MySQL, work awaits the network. Here the session's methods block and never suspend,
+so `perform` can run work to its end in the calling thread, without an event loop. `SqliteDialect` supplies the SQL that
+differs between the databases.
 """
 
 from __future__ import annotations

@@ -2,12 +2,11 @@
 
 With ``transactional=True``, a handler's writes and the settlement of its message are one commit. `SqliteTransaction` is
 that transaction, and `HandlerConnection` is what the handler gets. The transaction runs on the connection of the
-*writer*, our thread for writes. If the handler uses an ORM, it runs on the ORM's connection instead, which is then a
-*loan*. *Work* is a function with streamfw's own statements.
+writer. If the handler uses an ORM, it runs on the ORM's connection instead, which is then a loan.
 
-**Turns.** Handlers take *turns* with each other and with the other writes of their process, in the order of arrival
-(`WriteLock`). They wait in the event loop, so no thread is blocked by its own process. A write outside of the
-transaction that the handler itself would wait for is refused at once, because it would be a deadlock.
+**The write slot.** Handlers and the other writes of their process get it in the order of arrival (`WriteLock`). They
+wait in the event loop, so no thread is blocked by its own process. A write outside of the transaction that the handler
+itself would wait for is refused at once, because it would be a deadlock.
 
 **Leases.** While a handler has the write lock, leases cannot be renewed, but no process can claim anything either. So a
 renewal only reads, and its write is *owed*. The transaction makes that write before it gives up the lock: with its
