@@ -31,9 +31,9 @@ def migrate(
     plan: Annotated[bool, typer.Option("--plan", help="Print the SQL that would run, and change nothing.")] = False,
 ) -> None:
     """Create or update the tables. Several processes may do this at the same time."""
-    for target, _ in _MYSQL.places(broker, app):  # the brokers that the URL or the app names
-        steps = asyncio.run(mysql.migrate(target, plan))
+    for mysql_broker, _ in _MYSQL.places(broker, app):  # the brokers that the URL or the app names
+        steps = asyncio.run(mysql.migrate(mysql_broker, plan))
         if plan and steps:
             print(*(f"{step};" for step in steps), sep="\n")
         else:
-            print(f"-- {target.address()}: the tables {'were created' if steps else 'are up to date'}")
+            print(f"-- {mysql_broker.address()}: the tables {'were created' if steps else 'are up to date'}")

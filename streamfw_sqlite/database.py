@@ -60,10 +60,10 @@ class SqliteDatabase(Database):
         """Run work in a transaction of its own, after any handler's transaction that is ahead of it; see
         `Database.write`.
         """
-        await self.write_lock.take_turn()
-        # The turn can end at once, because the write is queued without an await in between, and the thread keeps the
-        # order.
-        self.write_lock.end_turn()
+        await self.write_lock.take_slot()
+        # The slot can be freed at once, because the write is queued without an await in between, and the thread keeps
+        # the order.
+        self.write_lock.free_slot()
         return await self.write_lock.write(work)
 
     async def renew[T](self, work: Work[T], read_instead: Work[T]) -> T:

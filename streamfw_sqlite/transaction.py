@@ -66,9 +66,9 @@ _COMMIT_FORBIDDEN: Final = (
 class WriteLock:
     """Orders the writers of one process, and takes SQLite's write lock for them.
 
-    `take_turn` and `end_turn` run in the event loop. `current` is the transaction whose turn it is. `lock_file` then
-    takes the real lock in the writer's thread. The class also has the *authorizer*, a callback of SQLite that keeps a
-    handler from committing by itself.
+    `take_slot` and `free_slot` run in the event loop. `current` is the transaction that has the write slot.
+    `lock_file` then takes the real lock in the writer's thread. The class also has the *authorizer*, a callback of
+    SQLite that keeps a handler from committing by itself.
     """
 
     def __init__(self, settings: Settings, writer: ConnectionThread) -> None:
@@ -76,7 +76,7 @@ class WriteLock:
         self.writer = writer
         self.file = os.path.realpath(settings.path)  # the path without symbolic links
         self.current: SqliteTransaction | None = None
-        self._turn_lock = asyncio.Lock()  # held during a turn
+        self._slot = asyncio.Lock()
         self._commits = GroupCommit(writer, self.lock_file)
         self._period_start = time.time()  # when the counting of `_busy_seconds` began
         self._busy_seconds = 0.0  # spent with the lock, or waiting for it
@@ -137,8 +137,8 @@ class WriteLock:
         has_lock = isinstance(transaction, SqliteTransaction) and transaction.holds_write_lock(self.file)
         return f"SQLite {self.settings.path}: {_WAITS_FOR_ITSELF}" if has_lock else None
 
-    async def take_turn(self, has_timeout: bool = True) -> None:
-        """Wait for a turn. With `has_timeout`, wait at most ``busy_timeout`` behind a handler's transaction.
+    async def take_slot(self, has_timeout: bool = True) -> None:
+        """Wait for the write slot. With `has_timeout`, wait at most ``busy_timeout`` behind a handler's transaction.
 
         Raises a `BrokerError` after that time, or if the caller would wait for itself.
         """
@@ -146,14 +146,14 @@ class WriteLock:
             raise BrokerRefused(reason)
         try:
             async with asyncio.timeout(self.settings.busy_timeout if has_timeout and self.current else None):
-                await self._turn_lock.acquire()
+                await self._slot.acquire()
         except TimeoutError:
             raise BrokerUnavailable(f"SQLite {self.settings.path}: database is locked; {BUSY_ADVICE}") from None
 
-    def end_turn(self) -> None:
-        """End a turn."""
+    def free_slot(self) -> None:
+        """Free the write slot."""
         self.current = None
-        self._turn_lock.release()
+        self._slot.release()
 
     def write[T](self, work: Work[T]) -> asyncio.Future[T]:
         """Queue work outside of a handler's transaction, while there is no `current` one."""
@@ -165,10 +165,10 @@ class SqliteTransaction:
 
     Its steps are:
 
-    1. `begin` waits for the turn, takes the lock, and sets a savepoint.
+    1. `begin` waits for the write slot, takes the lock, and sets a savepoint.
     2. The handler's statements run through `call`. `owe` collects lease renewals meanwhile.
     3. `commit` runs the owed writes and the settlement, and commits. It is skipped if the handler fails.
-    4. `close` rolls back unless it is committed, and ends the turn.
+    4. `close` rolls back unless it is committed, and frees the write slot.
 
     `_begin`, `_commit`, `_roll_back` and `_end_transaction` block, and run in a thread. A `driver` is a connection of
     sqlite3.
@@ -196,7 +196,7 @@ class SqliteTransaction:
         self._began_at = 0.0  # in monotonic time, or 0
 
     def holds_write_lock(self, file: str) -> bool:
-        """Return whether it has its turn on this file."""
+        """Return whether it has the write slot of this file."""
         return self.write_lock.current is self and self.write_lock.file == file
 
     def owe(self, work: Work[object]) -> bool:
@@ -210,8 +210,8 @@ class SqliteTransaction:
         self.state_changed = asyncio.Event()  # a new event for the next change
 
     async def begin(self, first: Work[None] | None) -> None:
-        """Wait for the turn, take the write lock, and run `first`."""
-        await self.write_lock.take_turn(has_timeout=False)
+        """Wait for the write slot, take the write lock, and run `first`."""
+        await self.write_lock.take_slot(has_timeout=False)
         self.write_lock.current = self
         if self._lender is not None:
             # Wait for the writes that are queued already, because an ORM may take the lock as soon as it lends its
@@ -374,7 +374,7 @@ class SqliteTransaction:
             driver.execute("begin")
 
     async def close(self) -> None:
-        """Roll back unless it is committed, end the turn, and return an ORM's connection.
+        """Roll back unless it is committed, free the write slot, and return an ORM's connection.
 
         A cancellation waits for that.
         """
@@ -385,7 +385,7 @@ class SqliteTransaction:
         self.write_lock.record_busy(time.monotonic() - self._began_at if self._began_at else 0.0)
         # The usual case, with nothing to wait for.
         if self._is_committed and self.loan is None and time.monotonic() - self._began_at < _LONG_TRANSACTION:
-            self._end_turn()
+            self._free_slot()
         else:
             await to_its_end(self._close())
 
@@ -401,15 +401,15 @@ class SqliteTransaction:
             if self._began_at and time.monotonic() - self._began_at >= _LONG_TRANSACTION:
                 await asyncio.sleep(0.003)  # other processes get a chance to take the lock
         finally:
-            self._end_turn()
+            self._free_slot()
             if self._aiosqlite is not None:
                 self._aiosqlite.release()
                 self._aiosqlite = None
-            if self.loan is not None:  # Only after the turn has ended, because the ORM's hooks may publish.
+            if self.loan is not None:  # Only after the write slot is free, because the ORM's hooks may publish.
                 await self.loan.close(self._is_committed)
 
-    def _end_turn(self) -> None:
-        self.write_lock.end_turn()
+    def _free_slot(self) -> None:
+        self.write_lock.free_slot()
         self._notify_state_change()
 
 

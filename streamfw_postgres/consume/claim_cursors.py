@@ -51,7 +51,7 @@ _ID_BITS = 63
 def range_and_position(priority: int, row_id: int) -> tuple[int, int]:
     """Return the key of the range that a row belongs to, and the row's position there.
 
-    The key is the priority, or `FIRST_TURN` for all turns. The position is the id, with the turn in the bits above it.
+    The key is the priority, or `FIRST_TURN` for all rounds. The position is the id, with the round in the higher bits.
     """
     if priority < FIRST_TURN:
         return priority, row_id
@@ -88,7 +88,7 @@ class ClaimCursors:
         self._taken_by_others = 0  # how far the others came between our last two claims, as a number of ids
         self._claim_count = 0
         self.fair_time = FIRST_TURN
-        """The turn that publishers know. New messages get later ones."""
+        """The round that publishers know. New messages get later ones."""
 
     def ranges(self, now: float) -> tuple[list[int], list[int], list[int]]:
         """Return the ranges for the next claim as three columns: priority, id to start after, and end priority."""
@@ -103,11 +103,11 @@ class ClaimCursors:
             positions[0] += int(_JUMP_SHARE * self._taken_by_others)
             self.may_have_skipped_rows = True
         ranges = [_BELOW_ALL_PRIORITIES, *priorities], [0, *positions], [*priorities, ABOVE_ALL_PRIORITIES]
-        # The last range is that of the turns. After a short claim, start no later than behind `fair_time`.
+        # The last range is that of the rounds. After a short claim, start no later than behind `fair_time`.
         if priorities[-1] == FIRST_TURN:
-            end_of_stored_turn = (self.fair_time + 1 - FIRST_TURN << _ID_BITS) - 1
-            position = positions[-1] if self.last_was_full else min(positions[-1], end_of_stored_turn)
-            ranges[0][-1] = FIRST_TURN + (position >> _ID_BITS)  # Split the position into the turn and the id.
+            end_of_stored_round = (self.fair_time + 1 - FIRST_TURN << _ID_BITS) - 1
+            position = positions[-1] if self.last_was_full else min(positions[-1], end_of_stored_round)
+            ranges[0][-1] = FIRST_TURN + (position >> _ID_BITS)  # Split the position into the round and the id.
             ranges[1][-1] = position & (1 << _ID_BITS) - 1
         # Move the range of another priority to the front. The 1 skips the range below all priorities.
         if (first_priority := self.other_priority(priorities)) is not None:
@@ -152,7 +152,7 @@ class ClaimCursors:
     def apply_tick(self, priorities: Sequence[int], lowest_ids: Sequence[int]) -> None:
         """Set the cursors before the lowest available id of each priority, which a tick has found."""
         self.may_have_skipped_rows = False
-        # In reverse order, so that the lowest turn is applied last, and wins.
+        # In reverse order, so that the lowest round is applied last, and wins.
         for priority, position in map(range_and_position, reversed(priorities), reversed(lowest_ids), strict=False):
             if self._may_track(priority):
                 if position <= self._current.get(priority, 0):

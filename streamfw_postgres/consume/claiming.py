@@ -40,9 +40,9 @@ __all__ = ["Claimer", "LockClaims", "by_priority"]
 
 _by_id = attrgetter("id")
 by_priority = attrgetter("priority", "id")
-# Above this turn, an empty queue starts again from the first turn, because a queue that has used up all turns is not
-# fair any more.
-_RESTART_TURNS_ABOVE = FIRST_TURN + 2**28
+# Above this round, an empty queue starts again from the first round, because a queue that has used up all rounds is
+# not fair any more.
+_RESTART_ROUNDS_ABOVE = FIRST_TURN + 2**28
 
 
 class LockClaims(Protocol):
@@ -93,8 +93,8 @@ class Claimer:
         self._lock_claims = lock_claims
         self.fold_journal = fold_journal
         self._is_ordered = source.subscription.ordered_by is not None
-        self.last_turn = FIRST_TURN
-        """The turn of the last row that was claimed since the last tick, in a fair queue."""
+        self.last_round = FIRST_TURN
+        """The round of the last row that was claimed since the last tick, in a fair queue."""
 
     @property
     def last_duration(self) -> float:
@@ -132,7 +132,7 @@ class Claimer:
         self._cursors.apply_tick(priorities, lowest_ids)
         if fair_time is not None:  # the group exists
             self._cursors.fair_time = fair_time
-            await self._store_turn(fair_time, is_empty=not priorities)
+            await self._store_round(fair_time, is_empty=not priorities)
         keys_need_claim = self.keyed_claims is not None and await self.keyed_claims.apply_tick(
             priorities, *extra_columns
         )
@@ -147,17 +147,17 @@ class Claimer:
             replaces_claim=replaces_claim,
         )
 
-    async def _store_turn(self, stored_turn: int, is_empty: bool) -> None:
-        """In a fair queue, store the turn of the last claimed row, from which publishers count.
+    async def _store_round(self, stored_round: int, is_empty: bool) -> None:
+        """In a fair queue, store the round of the last claimed row, from which publishers count.
 
-        `stored_turn` is the turn that the database has so far.
+        `stored_round` is the round that the database has so far.
         """
-        turn = self.last_turn
-        self.last_turn = FIRST_TURN
-        if turn > stored_turn:
-            await self._connection.fetch(self._sql.move_turn, self.group.consumer, turn)
-        if is_empty and max(turn, stored_turn) > _RESTART_TURNS_ABOVE:
-            await self._connection.fetch(self._sql.restart_turns, self.group.consumer)
+        claimed_round = self.last_round
+        self.last_round = FIRST_TURN
+        if claimed_round > stored_round:
+            await self._connection.fetch(self._sql.move_round, self.group.consumer, claimed_round)
+        if is_empty and max(claimed_round, stored_round) > _RESTART_ROUNDS_ABOVE:
+            await self._connection.fetch(self._sql.restart_rounds, self.group.consumer)
             self._cursors.clear()
 
     async def claim_rows(self, limit: int, max_inline_bytes: int, claim: Claim) -> tuple[list[PostgresDelivery], bool]:
@@ -233,7 +233,7 @@ class Claimer:
 
     async def filter_deliverable(self, batch: list[PostgresDelivery]) -> list[PostgresDelivery]:
         """Return the batch, or release it and return nothing if it would overtake earlier rows of its keys."""
-        if self.keyed_claims is not None and await self.keyed_claims.mend_misplaced_turns(batch):
+        if self.keyed_claims is not None and await self.keyed_claims.mend_misplaced_rounds(batch):
             await self._source.claims.release(batch)
             return []
         return batch
@@ -244,11 +244,11 @@ class Claimer:
         `batch` is sorted, and `priorities` has the priorities of its rows.
         """
         if batch[-1].priority >= FIRST_TURN:
-            self.last_turn = batch[-1].priority
+            self.last_round = batch[-1].priority
         if self.keyed_claims is not None:  # it has already moved the cursors
             return
-        if batch[-1].priority >= FIRST_TURN:  # all turns share one cursor
-            self._cursors.claimed(self.last_turn, batch[-1].id, full)
+        if batch[-1].priority >= FIRST_TURN:  # all rounds share one cursor
+            self._cursors.claimed(self.last_round, batch[-1].id, full)
         for priority in priorities:
             if priority < FIRST_TURN:
                 rows = (

@@ -26,7 +26,7 @@ LOCK_TIMEOUT = 1.0
 
 After that, the other rows are settled without it.
 """
-# Seconds that it may take to give each message of a backlog its turn in a fair queue.
+# Seconds that it may take to give each message of a backlog its round in a fair queue.
 _MAKE_FAIR_TIMEOUT_SECONDS = 3600.0
 # Seconds between two records that this group is read.
 _SEEN_INTERVAL_SECONDS = 60.0

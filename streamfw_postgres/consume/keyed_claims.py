@@ -33,7 +33,7 @@ from .shards import ShardMembership
 # A key becomes hot with this many in-flight messages.
 HOT_KEY_ROWS = 50
 COOL_KEY_ROWS = 25  # with fewer, it is not hot any more
-_MAX_HOLD_OVERRUN_SECONDS = 10.0  # how long held keys wait at most for claims to reach the end of the queue
+_MAX_HOLD_OVERRUN_SECONDS = 10.0  # how long delayed keys wait at most for claims to reach the end of the queue
 _decode_report = msgspec.json.Decoder(ClaimReport).decode
 
 
@@ -52,7 +52,7 @@ class KeyedClaims:
         self._hot_keys: set[str] = set()
         self._locked_keys: set[str] = set()  # another transaction has locked one of their rows; cleared by each tick
         self._next_hold_end_at = 0.0  # monotonic time before which expired holds are not ended
-        self.has_turns = group.is_fair
+        self.has_rounds = group.is_fair
         """True if the queue is fair, or has had rows from a time when it was."""
 
     @property
@@ -117,13 +117,13 @@ class KeyedClaims:
             self._next_hold_end_at = 0.0  # the end of the queue is reached, so holds may end at once
         return rows, is_full or self.has_cooled_key
 
-    async def mend_misplaced_turns(self, batch: Sequence[PostgresDelivery]) -> bool:
-        """Correct the turns of rows that would overtake earlier rows of their key, and return whether there were any.
+    async def mend_misplaced_rounds(self, batch: Sequence[PostgresDelivery]) -> bool:
+        """Correct the rounds of rows that would overtake earlier rows of their key, and return whether there were any.
 
         Such rows were published with an old snapshot, while the queue became fair, or after it ceased to be.
         """
-        ids = [delivery.id for delivery in batch if delivery.key is not None] if self.has_turns else ()
-        return bool(ids and await self._connection.value(self._sql.join_turns, ids))
+        ids = [delivery.id for delivery in batch if delivery.key is not None] if self.has_rounds else ()
+        return bool(ids and await self._connection.value(self._sql.join_rounds, ids))
 
     async def send_tick(self, connection: DedicatedConnection, sql: str) -> asyncpg.Record:
         """Send the statement of a tick for our shards, without the hot keys."""
@@ -135,7 +135,7 @@ class KeyedClaims:
         self, priorities: Sequence[int], newest_id: int | None = None, has_expired_hold: bool = False
     ) -> bool:
         """Apply the result of a tick, between two claims. Return whether to claim, even if it has found no rows."""
-        self.has_turns = self.has_turns or any(priority >= FIRST_TURN for priority in priorities)
+        self.has_rounds = self.has_rounds or any(priority >= FIRST_TURN for priority in priorities)
         # Or the table has new rows.
         should_claim = bool(self._locked_keys) or newest_id not in (None, self._cursors.newest_id)
         self._locked_keys.clear()

@@ -93,7 +93,7 @@ class KeyedCursors(ClaimCursors):
                     }
                 )
         ranges = self.ranges(now)
-        if ranges[0][0] >= FIRST_TURN and 0 in ranges[0]:  # rows from before the queue was fair precede all turns
+        if ranges[0][0] >= FIRST_TURN and 0 in ranges[0]:  # rows from before the queue was fair precede all rounds
             plain_index = ranges[0].index(0)
             for column in ranges:
                 column.insert(0, column.pop(plain_index))
@@ -111,8 +111,8 @@ class KeyedCursors(ClaimCursors):
             self.claimed(priority, last_id, is_full)
         if is_full:
             return
-        # A claim that is not full has read to the end, so the cursors may go up to `newest_id`. The cursor of the turns
-        # does so only while keys are skipped.
+        # A claim that is not full has read to the end, so the cursors may go up to `newest_id`. The cursor of the
+        # rounds does so only while keys are skipped.
         for range_key in self._current:
             if range_key < FIRST_TURN or self._cursors_before_skip:
                 self.claimed(range_key if range_key < FIRST_TURN else LAST_TURN, self.newest_id, is_full)

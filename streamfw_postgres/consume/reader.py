@@ -260,7 +260,7 @@ class QueueReader(TableReader[PostgresDelivery]):
             is_notified=self._host.is_notified,
         )
         if is_last_claim:
-            if self.claimer.last_turn != FIRST_TURN:  # the tick stores it for the publishers
+            if self.claimer.last_round != FIRST_TURN:  # the tick stores it for the publishers
                 self.timing.resume_ticks()
             if self.locks is not None:
                 await self.locks.on_queue_empty()

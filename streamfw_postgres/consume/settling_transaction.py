@@ -33,7 +33,7 @@ class SettlingTransaction[Row: LeasedDelivery](PooledTransaction):
         """See `UnitOfWork.belongs_to`."""
         return self._source.belongs_to(connection)
 
-    def _mark_rows_as_held(self) -> None:
+    def _mark_rows_as_locked(self) -> None:
         """Tell the source that this transaction replaces the leases of the rows, so that they are not renewed."""
         self._ids = [delivery.id for delivery in self._deliveries]
         self._source.in_flight.locked_ids.update(self._ids)

@@ -44,8 +44,8 @@ _ENSURE_QUEUE_SQL: Final = "select {schema}.ensure_queue($1)"
 _KEEPING_CONSUMER_SQL: Final = "select min(id) from {schema}.consumer where queue = $1 having bool_and(grp = '')"
 _REGISTER_GROUPS_SQL: Final = "select {schema}.register_group($1, g) from unnest($2::text[]) g"
 _MAY_UPDATE_UNIQUE_KEYS_SQL: Final = "select has_table_privilege(to_regclass('{schema}.unique_key'), 'update')"
-# A priority from `FIRST_TURN` on is a position in one group's fair queue, which a copy does not keep.
-_PRIORITY_WITHOUT_TURN: Final = f"case when priority < {FIRST_TURN} then priority else 0 end"
+# A priority from `FIRST_TURN` on is a round in one group's fair queue, which a copy does not keep.
+_PRIORITY_WITHOUT_ROUND: Final = f"case when priority < {FIRST_TURN} then priority else 0 end"
 # $1 the consumer that has the messages, $2 the others, $3 the queue. Ready and delayed rows are read separately,
 # because each kind has its own partial index.
 _COPY_KEPT_CTE: Final = f"""
@@ -54,7 +54,7 @@ with kept as materialized (
   union all
   select * from {{schema}}.message where consumer = $1 and run_at is not null),
 copied as (
-  {insert_sql("kept", consumer="c", created_at="created_at", run_at="run_at", priority=_PRIORITY_WITHOUT_TURN)}
+  {insert_sql("kept", consumer="c", created_at="created_at", run_at="run_at", priority=_PRIORITY_WITHOUT_ROUND)}
   from kept, unnest($2::int[]) c order by kept.id, c returning id, message_id, created_at)
 """
 # A unique key lists the rows of its message, so that a replacement or a cancellation reaches all groups.

@@ -112,8 +112,8 @@ where m.id = any(array(
 returning {_CLAIMED_COLUMNS}"""
 
 # $1 consumer. Makes due rows available. Returns the lowest available id of each priority, the number of due rows, the
-# seconds until the next row is due, whether the group is paused, and its turn if it is fair. Each step of the recursion
-# is one index probe, but it walks over dead and leased rows. Of all turns, only the lowest one matters.
+# seconds until the next row is due, whether the group is paused, and its round if it is fair. Each step of the
+# recursion is one index probe, but it walks over dead and leased rows. Of all rounds, only the lowest one matters.
 _TICK = """
 with recursive due as (
   update {schema}.message set run_at = null, xid = default,
@@ -128,7 +128,7 @@ head as (
   union all
   select n.priority, n.id from head h cross join lateral (
     select q.priority, q.id from {schema}.message q
-    where q.consumer = $1 and q.run_at is null and q.priority > h.priority and h.priority < {turns} and {free}
+    where q.consumer = $1 and q.run_at is null and q.priority > h.priority and h.priority < {rounds} and {free}
     order by q.priority, q.id limit 1) n),
 low as (
   select priority, min(id) as id from (select * from head union all select * from due) x group by priority)
@@ -137,7 +137,7 @@ select array(select priority from low order by priority), array(select id from l
   (select extract(epoch from min(run_at) - now())::float8 from {schema}.message
     where consumer = $1 and run_at > now()),
   c.paused_at is not null, c.fair_time{more}
-from (select 1) x left join {schema}.consumer c on c.id = $1""".replace("{turns}", str(FIRST_TURN))
+from (select 1) x left join {schema}.consumer c on c.id = $1""".replace("{rounds}", str(FIRST_TURN))
 _TICK = _TICK.replace("{mark}", due_mark_sql("run_at")).replace("{max_due}", str(MAX_DUE_PER_TICK))
 
 # Claims by row locks may record themselves in the table ``claim_journal``. This says whether the transaction of the
@@ -392,9 +392,9 @@ class Statements:
         self.shorten_leases = build(_SHORTEN_LEASES)
         self.usual_priority = build(CHECK_FAIRNESS_SQL)  # ends a queue's fairness, or says that it must begin
         self.make_fair = build(MAKE_FAIR_SQL)
-        self.join_turns = build(JOIN_TURNS_SQL)
-        self.move_turn = build(ADVANCE_TURN_SQL)
-        self.restart_turns = build(RESTART_TURNS_SQL)
+        self.join_rounds = build(JOIN_TURNS_SQL)
+        self.move_round = build(ADVANCE_TURN_SQL)
+        self.restart_rounds = build(RESTART_TURNS_SQL)
         self.register_group = build("select {schema}.register_group($1, $2)")
         # `register_group` with $3, the queue of its dead letters or null.
         self.subscribe = self.register_group + build(", (select {schema}.ensure_queue($3) where $3::text is not null)")

@@ -131,7 +131,7 @@ class HandlerTransaction(SettlingTransaction[PostgresDelivery]):
 
     def _ack_script(self, guarded: bool, by_ctid: bool = False) -> list[Statement]:
         """Return the statements that delete the rows of all deliveries. See `handler_ack_sql` for the arguments."""
-        self._mark_rows_as_held()
+        self._mark_rows_as_locked()
         self._tokens = list({delivery.claim.token for delivery in self._deliveries})
         return self._delete_script(self._ids, self._tokens, guarded, by_ctid)
 
@@ -164,7 +164,7 @@ class HandlerTransaction(SettlingTransaction[PostgresDelivery]):
         is_plain = len(self._deliveries) == 1 and not by_ctid and not self._queue.fence()
         try:
             if marks is not None and is_plain:
-                self._mark_rows_as_held()
+                self._mark_rows_as_locked()
                 removal = self._delete_and_mark_script(self._deliveries[0], marks, chained=False)
                 await marks.written(await run_script(self.link, script + removal, self._prepared), self.link)
                 return True
@@ -222,7 +222,7 @@ class HandlerTransaction(SettlingTransaction[PostgresDelivery]):
         return [SHORTEN_LOCK_TIMEOUT, *self._delete_and_mark_script(following, marks, chained=True)]
 
     def _after_take_over(self) -> None:
-        self._mark_rows_as_held()
+        self._mark_rows_as_locked()
 
     async def _is_stored(self) -> bool:
         """Query whether this transaction has committed, which has deleted its rows."""

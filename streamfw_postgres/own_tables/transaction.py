@@ -50,7 +50,7 @@ class RowTransaction(SettlingTransaction[TableRow]):
 
     def _lock_statement(self) -> str:
         """Mark the rows as being in this transaction, and return the statement that locks them."""
-        self._mark_rows_as_held()
+        self._mark_rows_as_locked()
         return self._settling.lock_owned_rows(self._deliveries)
 
     async def _begin(self, script: list[Statement]) -> None:

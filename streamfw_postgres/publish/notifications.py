@@ -59,7 +59,7 @@ class Wakeable(Protocol):
     """A source that can be woken."""
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
-        """Check for rows. With `after` (seconds) or `rescan`, also scan before the position at which claims start."""
+        """Check for rows. With `after` (seconds) or `rescan`, also scan before the cursor at which claims start."""
 
 
 def channel_of(schema: str) -> str:
@@ -117,7 +117,7 @@ class WakeRegistry:
             if source not in but:
                 source.wake(rescan=kind not in ("n", "c"))
                 if kind == "c":
-                    # A tiny delay makes the source scan before its position. `rescan` would do that too, but would also
+                    # A tiny delay makes the source scan before its cursor. `rescan` would do that too, but would also
                     # divide the keys among the processes again.
                     source.wake(1e-6)
 

@@ -252,7 +252,7 @@ class _Stale(Exception):
 
 
 class ClaimConnections:
-    """The `OwnClaimConnection`s of one source. Claims take turns on them, and wait here for a free one."""
+    """The `OwnClaimConnection`s of one source. Claims alternate between them, and wait here for a free one."""
 
     def __init__(self) -> None:
         self.all: list[OwnClaimConnection] = []

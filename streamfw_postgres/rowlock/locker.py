@@ -38,7 +38,7 @@ class RowLocker:
     """Makes the claims of one source.
 
     - `claimer`: makes the source's claims by lease. Both kinds of claim move its cursors.
-    - `range_starts`: the positions in the queue's index at which claims start.
+    - `range_starts`: the cursors in the queue's index at which claims start.
     - `is_for_handlers`: each handler runs in the transaction that locks its row, so each claim has one row.
     """
 

@@ -83,7 +83,7 @@ class PollTiming(ClaimState):
         self._is_polling = False  # the current claim is a poll, and no wake-up has caused it
 
     def woken(self, after: float = 0.0, rescan: bool = False) -> None:
-        """Want a claim now, or bring the next poll forward. `rescan` changes nothing, because no position is kept."""
+        """Want a claim now, or bring the next poll forward. `rescan` changes nothing, because no cursor is kept."""
         if after > 0:  # 1 ms more, because a timer may fire slightly early
             self.poll_at = min(self.poll_at, asyncio.get_running_loop().time() + after + 0.001)
         else:

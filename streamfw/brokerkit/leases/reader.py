@@ -125,7 +125,7 @@ class TableReader[Row: LeasedDelivery](ABC):
         return False
 
     def on_row_free(self, priority: int, row_id: RowId) -> None:
-        """Record that a row is available again, if claims start from a remembered position."""
+        """Record that a row is available again, if claims start from a cursor."""
 
     # ------------------------------------------------------------------- loss
 

@@ -310,7 +310,7 @@ class TableSource[Row: LeasedDelivery](Source):
             self._wakeup.clear()
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
-        """Claim now, or in `after` seconds. `rescan`: the new rows may lie before the position where claims start."""
+        """Claim now, or in `after` seconds. `rescan`: the new rows may lie before the cursor where claims start."""
         self.reader.wake(after, rescan)
 
     def end_wait(self) -> None:

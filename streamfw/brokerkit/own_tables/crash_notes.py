@@ -27,7 +27,7 @@ from .rows import TableRow
 _NOTE_SECONDS: Final = 86_400.0  # how long after a crash the next process may come
 _MAX_VALUE: Final = 10_000  # above every `recovered`
 _WRITER: Final = "crash"
-_READER: Final = "reader"  # A member of a rate sees only the entries of other members.
+_READER: Final = "reader"  # A user of a rate sees only the entries of other users.
 
 
 class CrashNotes:
@@ -60,10 +60,10 @@ class CrashNotes:
             else:  # The estimate counts errors too. Keep only as much as the row needs to get alone.
                 row.recovered = min(row.recovered, self._crashes_in_groups)
 
-    async def _exchange(self, member: str, claims: Sequence[RateClaim]) -> list[int]:
+    async def _exchange(self, user: str, claims: Sequence[RateClaim]) -> list[int]:
         """Return the granted counts. After an error they say that there is no note, which condemns no row."""
         try:
-            grants = await (await self._store.rates()).reserve(self._scope, member, claims)
+            grants = await (await self._store.rates()).reserve(self._scope, user, claims)
         except BrokerError as error:
             self._trouble.failed(error)
             return [_MAX_VALUE] * len(claims)

@@ -49,7 +49,7 @@ class _ListIndex:
 def list_query(
     dialect: Dialect, columns: str, name: str | None, state: JobState | None, before: Position, limit: int
 ) -> tuple[str, list[object]]:
-    """Return the query for a page of the newest jobs before a position, and its values."""
+    """Return the query for a page of the newest jobs before a cursor, and its values."""
     index = _ListIndex(dialect, name is not None, state is not None)
     created = before[0]
     key = before[1].encode()
@@ -88,12 +88,12 @@ def task_query(
     """Return the query for the positions of a Django task's newest jobs in one state, and its values."""
     from_where, column = _task_index(dialect)
     earlier = "(created, id) < (?, ?)"
-    position = [before[0], before[1].encode()]
+    cursor = [before[0], before[1].encode()]
     if not dialect.partial_indexes:
         earlier = "(created < ? or created = ? and id < ?)"
-        position = [before[0], *position]
+        cursor = [before[0], *cursor]
     sql = f"select created, id from {from_where} {column} = ? and state = ? and {earlier}"
-    return f"{sql} order by created desc, id desc limit ?", [task, state, *position, limit]
+    return f"{sql} order by created desc, id desc limit ?", [task, state, *cursor, limit]
 
 
 def next_task_query(dialect: Dialect, after: bytes) -> tuple[str, list[object]]:

@@ -378,7 +378,7 @@ class SqlRecords(Records):
         }
 
     async def newest(self, name: str | None, state: JobState | None, before: Position, limit: int) -> Sequence[Record]:
-        """Return the last `limit` records before a position, the newest first and without their values."""
+        """Return the last `limit` records before a cursor, the newest first and without their values."""
         query = list_query(self._dialect, _LIST_COLUMNS, name, state, before, limit)
 
         async def work(session: Session) -> list[Record]:

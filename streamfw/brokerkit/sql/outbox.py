@@ -32,15 +32,15 @@ from .queues import StandardTable, text_mistake
 from .schema import as_key
 from .transactions import SqlUnit
 
-# Held rows must be found by key, but the table has no index for that, and one more would slow all messages down. So
-# they borrow the index of leases. A new held row has the priority 0. `_index_new_rows` writes a digest of its key into
+# Set-aside rows must be found by key, but the table has no index for that, and one more would slow all messages down.
+# So they borrow the index of leases. A new one has the priority 0. `_index_new_rows` writes a digest of its key into
 # ``leased_until``, where the negative number reads as an expired lease. It also gives the row this priority, as the
 # sign that this is done.
 _INDEXED_PRIORITY: Final = -1
 _INDEX_BATCH_ROWS: Final = 1000
 _MAX_UNION_TERMS: Final = 200  # SQLite allows 500
 
-_HELD_QUEUES = "outbox.%.to-%.%"  # the names of held queues, for ``like``
+_SET_ASIDE_QUEUES = "outbox.%.to-%.%"  # the names of set-aside queues, for ``like``
 
 
 class SqlTracked(TrackedMessages):
@@ -130,7 +130,7 @@ class SqlTracked(TrackedMessages):
 
 
 class SqlRelays(RelayRegistry, HeldRows):
-    """The registry of relays, in the table ``streamfw_relay``, and their held rows, in the standard table."""
+    """The registry of relays, in the table ``streamfw_relay``, and their set-aside rows, in the standard table."""
 
     def __init__(self, database: Database, queues: StandardTable) -> None:
         self._database = database
@@ -226,11 +226,11 @@ class SqlRelays(RelayRegistry, HeldRows):
         return SqlAddresses(self._database.dialect, self._database.read, self._database.write_or_join)
 
     def held(self) -> HeldRows:
-        """Return the held rows, which this object manages too."""
+        """Return the set-aside rows, which this object manages too."""
         return self
 
-    def _from_held_rows(self, consumer: int, priority: int) -> str:
-        """Return the ``from .. where ..`` of a query for the rows of a held queue with one priority.
+    def _from_set_aside_rows(self, consumer: int, priority: int) -> str:
+        """Return the ``from .. where ..`` of a query for the rows of a set-aside queue with one priority.
 
         Callers query both priorities, 0 and `_INDEXED_PRIORITY`, separately, so that each query reads one range of the
         index.
@@ -271,7 +271,7 @@ class SqlRelays(RelayRegistry, HeldRows):
                 if queues.keys() <= previous.keys():
                     return sorted((row[0], previous[row[1]], row[2]) for row in rows)
                 clauses = [
-                    self._from_held_rows(consumer, priority)
+                    self._from_set_aside_rows(consumer, priority)
                     for consumer in queues
                     for priority in (0, _INDEXED_PRIORITY)
                 ]
@@ -287,7 +287,9 @@ class SqlRelays(RelayRegistry, HeldRows):
         if not (consumers := await self._queues_by_consumer(queues)):
             return ()
         clauses = [
-            self._from_held_rows(consumer, priority) for consumer in consumers for priority in (0, _INDEXED_PRIORITY)
+            self._from_set_aside_rows(consumer, priority)
+            for consumer in consumers
+            for priority in (0, _INDEXED_PRIORITY)
         ]
         counts = [
             f"select max(consumer) c, count(*) n, max(id) newest {clause} and id > {after:d}" for clause in clauses
@@ -299,7 +301,7 @@ class SqlRelays(RelayRegistry, HeldRows):
         """Return those keys that have rows in these queues.
 
         It compares the digests that `_index_new_rows` stores. A false match is harmless: a message with that key only
-        takes a detour through the held queue.
+        takes a detour through the set-aside queue.
         """
         table = self._database.dialect.indexed("streamfw_message", "streamfw_message_held")
         by_digest = {_key_digest(key): key for key in keys}
@@ -316,7 +318,7 @@ class SqlRelays(RelayRegistry, HeldRows):
         return list(matches)
 
     async def _index_new_rows(self, consumer: int) -> None:
-        """Give the new rows of a held queue the digests of their keys, so that `held_keys` finds them."""
+        """Give the new rows of a set-aside queue the digests of their keys, so that `held_keys` finds them."""
 
         async def work(session: Session, rows: Sequence[ResultRow]) -> None:
             digests = " ".join(f"when {row[0]:d} then {_key_digest(row[1] or ''):d}" for row in rows)
@@ -326,7 +328,7 @@ class SqlRelays(RelayRegistry, HeldRows):
             await session.run(sql, [row[0] for row in rows])
 
         select_new = (
-            f"select id, message_key {self._from_held_rows(consumer, 0)} order by due, priority, id limit "
+            f"select id, message_key {self._from_set_aside_rows(consumer, 0)} order by due, priority, id limit "
             f"{_INDEX_BATCH_ROWS:d}"
         )
         while rows := await self._database.rows(select_new):
@@ -335,14 +337,14 @@ class SqlRelays(RelayRegistry, HeldRows):
                 return
 
     async def read(self, ids: Sequence[int]) -> Mapping[int, Message]:
-        """Return those of these held rows that still exist, by id."""
+        """Return those of these set-aside rows that still exist, by id."""
         messages: dict[int, Message] = {}
         for chunk in chunks(ids):
             sql = "select id, created, message_id, message_key, headers, body from streamfw_message m "
             queue = "(select queue from streamfw_consumer c where c.id = m.consumer)"
             # After a failover, an id may belong to a row of any other queue.
             rows = await self._database.rows(
-                f"{sql} where id in ({qmarks(chunk)}) and {queue} like ?", [*chunk, _HELD_QUEUES]
+                f"{sql} where id in ({qmarks(chunk)}) and {queue} like ?", [*chunk, _SET_ASIDE_QUEUES]
             )
             for row_id, created, message_id, key, headers, body in rows:
                 messages[row_id] = Message(

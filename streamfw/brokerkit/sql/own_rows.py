@@ -411,9 +411,9 @@ class OwnRows(SqlRows):
         """
         layout = self.layout
         by_column = {
-            target.sql: target.clamp(value) for role, value in changes.items() if (target := layout.roles.get(role))
+            column.sql: column.clamp(value) for role, value in changes.items() if (column := layout.roles.get(role))
         }
-        sql = f"update {layout.by_id} set {', '.join([f'{column} = ?' for column in by_column])}"
+        sql = f"update {layout.by_id} set {', '.join([f'{name} = ?' for name in by_column])}"
         return sql if by_column else "", list(by_column.values())
 
     def _mark_values(self, state: str, now: int) -> dict[str, object]:

@@ -174,7 +174,7 @@ class SqlRows(FencedRows):
         """Lock and return the next rows, without a lease. `own_ids`: this source's rows, whose keys it may continue."""
         layout = self.layout
         if self._ordered:
-            # Ordered claims of a queue take turns.
+            # Ordered claims of a queue run one at a time.
             await self._dialect.lock_name(session, f"{layout.sql} {layout.values}")
         now = await session.now()
         self.skipped_keys = await self._busy_keys(session, now, skipped, own_ids) if self._ordered else ()

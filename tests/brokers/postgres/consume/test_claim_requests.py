@@ -50,8 +50,8 @@ async def test_a_tick_tells_the_turn_of_a_fair_queue_and_restarts_an_old_empty_o
     for _ in range(2):
         await source.reader.claimer.apply_tick((ready, ready, 0, None, False, FIRST_TURN))
     assert role.fetch.mock_calls[1:] == [
-        call(SQL.move_turn, 1, FIRST_TURN + turns),
-        *[call(SQL.restart_turns, 1)] * restarts,
+        call(SQL.move_round, 1, FIRST_TURN + turns),
+        *[call(SQL.restart_rounds, 1)] * restarts,
     ]
 
 
@@ -154,7 +154,7 @@ async def test_holds_end_again_when_claims_have_reached_the_end_or_after_ten_sec
 
 @pytest.mark.parametrize("is_fair", [False, True])
 async def test_a_fair_queue_mends_misplaced_turns_before_any_tick_has_seen_a_turn(is_fair):
-    assert await Keyed(is_fair).claims.mend_misplaced_turns([SimpleNamespace(id=1, key="a")]) is is_fair
+    assert await Keyed(is_fair).claims.mend_misplaced_rounds([SimpleNamespace(id=1, key="a")]) is is_fair
 
 
 @pytest.mark.parametrize("still_batches", [False, True])
