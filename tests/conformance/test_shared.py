@@ -8,6 +8,7 @@ from streamfw.broker import Subscription
 from streamfw.testing.conformance import AppConformance
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_postgres import Log, PostgresBroker
+from streamfw_postgres.admin.administration import PostgresAdministration
 from tests.conformance import test_kafka, test_postgres
 
 from .inherited import repeats_inherited
@@ -15,7 +16,7 @@ from .inherited import repeats_inherited
 pytestmark = [pytest.mark.slow, pytest.mark.postgres]
 
 
-def share(monkeypatch, broker_type, source_of):
+def share(monkeypatch, broker_type, administration_type, source_of):
     """Give the suite's subscriptions a source object when this kind of broker first sees them."""
 
     def wrap(owner, method):
@@ -30,8 +31,10 @@ def share(monkeypatch, broker_type, source_of):
         monkeypatch.setattr(owner, method, shared)
 
     wrap(broker_type, "capabilities_of")
-    for method in ("open", "create_group", "queues", "peek"):
+    for method in ("open", "create_group"):
         wrap(broker_type.connection_type, method)
+    for method in ("queues", "peek"):
+        wrap(administration_type, method)
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +54,7 @@ class TestLog(test_postgres.OnPostgres):
 
     @pytest.fixture(autouse=True)
     def shared(self, monkeypatch):
-        share(monkeypatch, PostgresBroker, lambda name: Shared(Log(name)))
+        share(monkeypatch, PostgresBroker, PostgresAdministration, lambda name: Shared(Log(name)))
 
     async def test_a_schedule_fires_with_its_message(self, broker, connected_store, name):
         """The builder gives a schedule a plain queue, so its name is never a log."""
@@ -83,6 +86,7 @@ class TestTopic(test_kafka.TestKafka):
             share(
                 monkeypatch,
                 KafkaBroker,
+                KafkaBroker.connection_type,
                 lambda name: Shared(Topic(name), store="db").within({"db": store}, lambda _: connection),
             )
             yield
