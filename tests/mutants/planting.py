@@ -29,8 +29,8 @@ GUARANTEES = {
             "worker_pauses",
             "worker_pool*",
         )
-    ],
-    "retries": ["streamfw/engine/health/known_retries.py"],
+    ]
+    + ["streamfw/engine/health/known_retries.py"],
     "transactions": [
         "streamfw/unit_of_work/__init__.py",
         "streamfw/orm/**/*.py",
