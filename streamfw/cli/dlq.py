@@ -2,7 +2,7 @@
 
 A dead letter, or "letter", is a message that a consumer group has given up on. It waits at a name such as
 ``orders.dead``, and its headers record the error, the original queue and the group. Each command connects through
-`_DeadLetterTarget.run`, which passes it the broker's `DeadLetters`.
+`_DeadLetterScope.run`, which passes it the broker's `DeadLetters`.
 
 Much of the code guards against three problems:
 

@@ -11,7 +11,7 @@ are also examples: complete, small, and passing the conformance suite.
 
 Both can fail on request (`revoke`, `cut`, `outage`), so you can test how your program reacts.
 
-The code is in ``_positional.py`` and ``_push.py``.
+The code is in ``positional.py`` and ``push.py``.
 """
 
 from __future__ import annotations
