@@ -99,7 +99,7 @@ _NO_FACTS: Final = SourceFacts()
 
 def facts_of(source: object) -> SourceFacts:
     """Return the facts of a source object, of a plain name, or of None."""
-    if source is None or isinstance(source, str):  # without the slow check of a protocol
+    if source is None or isinstance(source, str | type):  # the build refuses a class in place of its instance
         return _NO_FACTS
     if isinstance(source, StatesFacts):
         return source._facts()

@@ -27,6 +27,7 @@ from streamfw.broker import Broker, Capabilities, Connection, Subscription
 from streamfw.codec import RawCodec
 from streamfw.errors import BuildError, ConfigError, NotRunning
 from streamfw.memory.broker import MemoryBroker
+from streamfw_kafka import Topic
 from tests.conformance.synthetic import PositionalBroker
 
 
@@ -525,3 +526,9 @@ def test_a_publisher_for_requests_needs_a_broker_with_replies() -> None:
     App(publishers=[prices]).build()
     with pytest.raises(ExceptionGroup, match=r"requests=True: broker 'default' \(positional://\) has no replies"):
         App(publishers=[prices], broker=PositionalBroker()).build()
+
+
+def test_the_class_of_a_source_object_is_a_mistake_of_its_handler() -> None:
+    async def ship(order: Order) -> None: ...
+
+    assert "ship(" in mistake(App(subscriber(Topic)(ship)))  # type: ignore[call-overload]
