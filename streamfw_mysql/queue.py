@@ -6,7 +6,7 @@ from typing import get_args
 
 import msgspec
 
-from streamfw.brokerkit.leases.rows import lease_mistakes
+from streamfw.contracts.leases import lease_mistakes
 
 from .settings import Form
 

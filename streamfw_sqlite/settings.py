@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 from typing import Final, Literal, TypeAlias
 from urllib.parse import unquote
 
-from streamfw.brokerkit.leases.rows import MAX_LEASE_SECONDS, MIN_LEASE_SECONDS
 from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, OptionReader, range_mistakes
+from streamfw.contracts.leases import MAX_LEASE_SECONDS, MIN_LEASE_SECONDS
 from streamfw.errors.option_errors import refuse
 
 DRIVERS: Final = ("pysqlite", "aiosqlite")  # accepted in the scheme, as in SQLAlchemy: sqlite+aiosqlite://

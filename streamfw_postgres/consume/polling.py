@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from streamfw.brokerkit.leases.rows import MIN_LEASE_SECONDS
+from streamfw.contracts.leases import MIN_LEASE_SECONDS
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError
 from streamfw.util.signal import Signal

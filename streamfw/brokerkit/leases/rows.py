@@ -11,12 +11,9 @@ from logging import Logger
 from typing import Protocol
 
 from streamfw.broker import Settlement
-from streamfw.brokerkit.urls import number
 from streamfw.contracts.leases import Claim, LeasedDelivery, RowId
 
 __all__ = [
-    "MAX_LEASE_SECONDS",
-    "MIN_LEASE_SECONDS",
     "Claim",
     "LeaseStatements",
     "LeaseTable",
@@ -25,26 +22,13 @@ __all__ = [
     "RecoveredStore",
     "RowId",
     "Version",
-    "lease_mistakes",
     "new_token",
 ]
 
 Version = tuple[str, float | None]  # message id and timestamp, which tell apart two rows that had the same id
 # The bounds of the option ``lease``. It cannot be much shorter, because a renewal must fit into a tenth of it; see
 # `term.py`.
-MIN_LEASE_SECONDS = 1.0
-MAX_LEASE_SECONDS = 86400.0
 _BUSY_KEY_ROWS = 32  # so many rows in flight make a key busy
-
-
-def lease_mistakes(lease: float, prefix: str) -> list[str]:
-    """Return what is wrong with a lease of `lease` seconds, or an empty list.
-
-    `prefix` begins the message, and must open a parenthesis, such as ``(lease=``.
-    """
-    if isinstance(lease, int | float) and MIN_LEASE_SECONDS <= lease <= MAX_LEASE_SECONDS:
-        return []
-    return [f"{prefix}{lease!r}): seconds from {number(MIN_LEASE_SECONDS)} to {number(MAX_LEASE_SECONDS)} are needed"]
 
 
 def new_token() -> int:

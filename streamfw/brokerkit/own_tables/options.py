@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeAlias, get_args
 import msgspec
 
 from streamfw.broker import Capabilities, Subscription
-from streamfw.brokerkit.leases.rows import lease_mistakes
+from streamfw.contracts.leases import lease_mistakes
 from streamfw.contracts.source_facts import SourceFacts
 
 from .placeholders import placeholder_names

@@ -7,7 +7,7 @@ import pytest
 
 from streamfw.brokerkit.leases import term as times
 from streamfw.brokerkit.leases.renewal_timeouts import RenewalTimeouts
-from streamfw.brokerkit.leases.rows import MAX_LEASE_SECONDS, MIN_LEASE_SECONDS
+from streamfw.contracts.leases import MAX_LEASE_SECONDS, MIN_LEASE_SECONDS
 from tests.helpers import eventually
 from tests.virtual_time import about, in_virtual_time, moment, now
 
