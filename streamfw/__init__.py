@@ -28,10 +28,10 @@ import typing as _typing
 if _typing.TYPE_CHECKING:
     from streamfw.brokerkit.shared.options import Shared
     from streamfw.unit_of_work import outside_transaction
+    from streamfw.vocabulary.queue_table import QueueTable
 
     from .app import App
     from .app.subscribing import Subscribed
-    from .brokerkit.own_tables.options import QueueTable
     from .contracts.broadcasts import Broadcast
     from .contracts.limits import Limit
     from .engine.publishing.publisher import Publisher
@@ -119,7 +119,7 @@ _NAMES_BY_MODULE = {
     "contracts.broadcasts": "Broadcast",
     "contracts.limits": "Limit",
     "brokerkit.shared.options": "Shared",
-    "brokerkit.own_tables.options": "QueueTable",
+    "vocabulary.queue_table": "QueueTable",
     "vocabulary.schedule_decorators": "cron every",
 }
 _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names.split()}

@@ -13,7 +13,6 @@ import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscription, UnitOfWork
 from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 from streamfw.brokerkit.own_tables.row_locks import MAX_CLAIM_SECONDS
 from streamfw.brokerkit.secrets import Password
@@ -22,6 +21,7 @@ from streamfw.brokerkit.sql.own_inserts import OwnInserts
 from streamfw.brokerkit.sql.queues import StandardTable
 from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.transactions import CallerTransactions
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .caller_transaction import CallerTransaction
 from .catalog import read_publisher_layout

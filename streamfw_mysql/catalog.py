@@ -19,11 +19,11 @@ from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables import validation
 from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.facts import ForeignKeyFacts, IndexFacts, TableFacts
-from streamfw.brokerkit.own_tables.options import WRITTEN_ROLES, QueueTable
-from streamfw.brokerkit.own_tables.placeholders import fill_placeholders
 from streamfw.brokerkit.sql.database import Session
 from streamfw.brokerkit.sql.own_layout import OwnLayout
 from streamfw.errors import BrokerRefused
+from streamfw.util.sql_placeholders import fill_placeholders
+from streamfw.vocabulary.queue_table import WRITTEN_ROLES, QueueTable
 
 from .columns import COLUMN_FIELDS, TypedColumn
 from .database import MySqlDatabase

@@ -12,11 +12,11 @@ from typing import Any, Final, Literal, TypeAlias
 from urllib.parse import quote
 
 from streamfw.brokerkit.secrets import Password, Secret
-from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context
 from streamfw.contracts.leases import MAX_LEASE_SECONDS, MIN_LEASE_SECONDS
 from streamfw.errors.option_errors import refuse
 from streamfw.util.addresses import address
+from streamfw.vocabulary.spelling import clean_url
 
 Form: TypeAlias = Literal["lease", "rowlock"]  # how rows are claimed
 IsolationLevel: TypeAlias = Literal["read_committed", "repeatable_read", "serializable"]

@@ -8,8 +8,8 @@ from typing import get_args
 import msgspec
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.own_tables.options import Form, QueueTable
 from streamfw.contracts.leases import lease_mistakes
+from streamfw.vocabulary.queue_table import Form, QueueTable
 
 from .history.tables import History
 

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
-from streamfw.brokerkit.spelling import clean_url
 from streamfw.errors.option_errors import near, refuse
+from streamfw.vocabulary.spelling import clean_url
 from streamfw_postgres.sessions.database import EMBEDDED
 from streamfw_postgres.sessions.login import CHANNEL_BINDING_MODES, KEEPALIVE_OPTIONS
 

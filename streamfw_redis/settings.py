@@ -20,9 +20,9 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from streamfw.brokerkit.secrets import Password, Secret
-from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
 from streamfw.errors.option_errors import refuse
+from streamfw.vocabulary.spelling import clean_url
 
 from .slots import DEFAULT_TAG
 

@@ -15,9 +15,9 @@ from datetime import datetime, time
 from typing import Final
 
 from streamfw.brokerkit.own_tables.facts import ColumnFacts, ColumnKind
-from streamfw.brokerkit.own_tables.options import TIME_ROLES, QueueTable
 from streamfw.brokerkit.sql.database import SECOND, ResultRow
 from streamfw.brokerkit.sql.own_columns import OwnColumn
+from streamfw.vocabulary.queue_table import TIME_ROLES, QueueTable
 
 # The first pattern that matches the declared type counts.
 _KIND_BY_PATTERN: Final[dict[str, ColumnKind]] = {

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping
 from typing import Final, Literal, TypeAlias
 from urllib.parse import unquote
 
-from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, OptionReader, range_mistakes
 from streamfw.contracts.leases import MAX_LEASE_SECONDS, MIN_LEASE_SECONDS
 from streamfw.errors.option_errors import refuse
+from streamfw.vocabulary.spelling import clean_url
 
 DRIVERS: Final = ("pysqlite", "aiosqlite")  # accepted in the scheme, as in SQLAlchemy: sqlite+aiosqlite://
 Synchronous: TypeAlias = Literal["full", "normal"]

@@ -16,7 +16,6 @@ from typing import Protocol
 
 import msgspec
 
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.engine.assembly.built_app import Built
 from streamfw.engine.assembly.handler_queues import single_queue, unreachable_handler
 from streamfw.engine.assembly.placement import import_mistake
@@ -26,6 +25,7 @@ from streamfw.vocabulary.cases import IN_SWITCHES
 from streamfw.vocabulary.declaration import MARKED, Declaration, declarations
 from streamfw.vocabulary.handler_queue import HandlerQueue
 from streamfw.vocabulary.handler_types import AnyHandler
+from streamfw.vocabulary.queue_table import QueueTable
 from streamfw.vocabulary.router import Router
 
 from .definition import AppDefinition

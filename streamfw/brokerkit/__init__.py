@@ -46,13 +46,13 @@ from streamfw.util.cancellation import ended, to_its_end
 from streamfw.util.conversions import unwrap_enum_fields
 from streamfw.util.signal import Signal
 from streamfw.vocabulary.parameters import DeliveryField, UnitConnection
+from streamfw.vocabulary.spelling import clean_url
 
 from .admission import Admission
 from .leases.heartbeat import keep_leaving, keep_renewing
 from .leases.term import RENEW_AFTER, VALID_FOR, grace_of, longest_silence, term_of
 from .patterns import is_unasked_copy
 from .secrets import Password, Secret, SecretUnavailable, certificate_alert, current_tls
-from .spelling import clean_url
 from .urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
 from .watermark import Watermark
 

@@ -23,8 +23,7 @@ import msgspec
 from streamfw.errors.option_errors import choices_of, near, refuse
 from streamfw.util.conversions import name_text, path_text, secret_text, url_text
 from streamfw.util.remedies import text_remedy
-
-from .spelling import clean_url, normalize_spelling
+from streamfw.vocabulary.spelling import clean_url, normalize_spelling
 
 __all__ = ["BrokerOptions", "OptionReader", "UrlReader", "number", "range_mistakes", "tls_context", "tls_mistakes"]
 

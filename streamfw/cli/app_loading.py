@@ -24,13 +24,13 @@ from typing import Final
 import typer
 
 from streamfw.app import App
-from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.variables import APP_VARIABLE, CONFIG_VARIABLE
 from streamfw.errors import StreamError
 from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.util.django_setup import SETTINGS_VARIABLE, has_tasks, set_up_django, task_aliases
 from streamfw.util.signatures import signature_of
 from streamfw.vocabulary.declaration import declarations
+from streamfw.vocabulary.spelling import strip_quotes
 
 from .output import CommandError, at_command_end
 

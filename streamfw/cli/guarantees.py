@@ -17,7 +17,6 @@ from collections.abc import Hashable, Iterable, Iterator
 
 from streamfw.broker import Broker
 from streamfw.brokerkit.own_tables.guarantees import table_guarantees
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.limits import RateStore, limits_of
 from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.inbox import Inbox
@@ -25,6 +24,7 @@ from streamfw.observe.guarantees import guarantees
 from streamfw.observe.promises import standing_of, title_of
 from streamfw.orm.base import Orm
 from streamfw.outbox import Tracked
+from streamfw.vocabulary.queue_table import QueueTable
 
 _TRANSACTION_IN_STORE = (
     "in the store {!r}, with an inbox and an outbox: the writes happen once, two messages with one id count as one, "

@@ -28,8 +28,6 @@ from rich.text import Text
 
 from streamfw.app.suggested_commands import complete_commands, suggesting_options
 from streamfw.broker import Broker
-from streamfw.brokerkit.own_tables.options import QueueTable
-from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.command_urls import command_url
 from streamfw.config.placeholders import placeholder_warnings
 from streamfw.config.variables import APP_VARIABLE
@@ -37,6 +35,8 @@ from streamfw.errors import CommandError, StreamError, text_with_location
 from streamfw.util.json_text import indent_json
 from streamfw.util.printable import one_line, printable
 from streamfw.util.program import with_program_name
+from streamfw.vocabulary.queue_table import QueueTable
+from streamfw.vocabulary.spelling import strip_quotes
 
 from .completion import complete_app
 from .fitting_table import FittingTable

@@ -23,7 +23,6 @@ from streamfw.administration.left_behind import queues_at_former_names
 from streamfw.app.places import set_declarations
 from streamfw.app.templates import subscription_finder_at
 from streamfw.broker import Connection, Subscription
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.administration import Administration, QueueStatus
 from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
 from streamfw.errors import CommandError, Unsupported
@@ -31,6 +30,7 @@ from streamfw.outbox.outbox import queue_of
 from streamfw.outbox.routing import queue_of_address
 from streamfw.util.addresses import same_broker
 from streamfw.util.quantities import counted
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .app_loading import load_app
 from .brokers import built_of, not_memory, on_broker

@@ -25,7 +25,6 @@ from streamfw.app import App
 from streamfw.app.process import run as run_app
 from streamfw.app.run import subscribers_named
 from streamfw.app.until_empty import describe_uncountable_subscribers
-from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.cli.supervisor.lifeline import Lifeline
 from streamfw.cli.supervisor.supervise import HttpPort
 from streamfw.cli.supervisor.supervise import reload as reload_processes
@@ -34,6 +33,7 @@ from streamfw.config.reading import CONFIG_VARIABLE, read
 from streamfw.config.settings import Settings
 from streamfw.observe.logs import configure_logging
 from streamfw.private.django import under_django_tests
+from streamfw.vocabulary.spelling import strip_quotes
 
 from .app_loading import app_name_or_default, load_app
 from .output import AppName, BrokerUrl, CommandError, reporting

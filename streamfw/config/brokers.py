@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.spelling import clean_url, strip_quotes
 from streamfw.errors import ConfigError, StreamError, redact
 from streamfw.errors.option_errors import WrongOptions, near
 from streamfw.util.signatures import signature_of
+from streamfw.vocabulary.spelling import clean_url, strip_quotes
 
 from .conversion import convert_options, takes_function
 

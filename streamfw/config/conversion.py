@@ -11,9 +11,9 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-from streamfw.brokerkit.spelling import normalize_spelling
 from streamfw.errors.option_errors import choices_of, near
 from streamfw.util.remedies import TIME_ZONE_REMEDIES, attempts_remedy
+from streamfw.vocabulary.spelling import normalize_spelling
 
 
 def convert_options(

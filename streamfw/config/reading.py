@@ -31,9 +31,9 @@ from typing import Any, Final
 
 import msgspec
 
-from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.errors import ConfigError
 from streamfw.util.conversions import exact_text
+from streamfw.vocabulary.spelling import strip_quotes
 
 from .brokers import is_secret, options_for
 from .conversion import convert_options

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
-from streamfw.brokerkit.spelling import strip_quotes
+from streamfw.vocabulary.spelling import strip_quotes
 
 from .placeholders import has_placeholder
 

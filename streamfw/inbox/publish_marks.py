@@ -27,7 +27,6 @@ from functools import partial
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.publish_sends import KEEP_SECONDS, PublishMarks, PublishSend, describe_refusal, send_from
 from streamfw.component import Component, UsingSubscriber
 from streamfw.contracts.store.marks import Marks
@@ -38,6 +37,7 @@ from streamfw.message.delivery import Delivery
 from streamfw.outcome import ACK, Alone, Retry
 from streamfw.unit_of_work import CURRENT_UNIT, add_step
 from streamfw.vocabulary.middleware import Call
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .waiting import wait_for_remedy
 

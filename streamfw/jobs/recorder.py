@@ -38,7 +38,6 @@ from msgspec.structs import replace
 
 from streamfw.broker import Delivery, Routed, Settlement
 from streamfw.brokerkit.combining import Combined
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import JsonCodec
 from streamfw.component import Component, UsingSubscriber
 from streamfw.contracts.store.jobs import OPEN, Record
@@ -62,6 +61,7 @@ from streamfw.outcome.reading import MAY_SUCCEED, Uncalled, is_value
 from streamfw.unit_of_work import add_step
 from streamfw.util.printable import one_line
 from streamfw.vocabulary.middleware import Call, Next
+from streamfw.vocabulary.queue_table import QueueTable
 
 from . import history
 from .keeper import Attempt, JobMonitor

@@ -19,11 +19,11 @@ from typing import Final, NamedTuple
 
 from streamfw.broker import PROMISES, Broker, Capabilities, Exemption, Subscription
 from streamfw.brokerkit.own_tables.guarantees import table_exemptions
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.broadcasts import effective_broker, is_broadcast
 from streamfw.contracts.store.crashes import CrashStore
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.errors.passwords import without_passwords
+from streamfw.vocabulary.queue_table import QueueTable
 
 __all__ = [
     "IN_MEMORY",

@@ -14,12 +14,12 @@ from urllib.parse import parse_qsl, unquote
 from streamfw.app import App
 from streamfw.broker import Broker
 from streamfw.brokerkit.own_tables.routes import RoutesTables
-from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.brokers import is_django, make_broker, options_for
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import ConfigError
 from streamfw.memory.broker import MemoryBroker
 from streamfw.private.django import in_test_case, under_django_tests
+from streamfw.vocabulary.spelling import strip_quotes
 
 logger = logging.getLogger("streamfw")
 

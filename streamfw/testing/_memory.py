@@ -36,7 +36,6 @@ from streamfw.broker import (
     UnitOfWork,
 )
 from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import fields_of
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 from streamfw.brokerkit.shared.options import Shared
@@ -51,6 +50,7 @@ from streamfw.memory.store import MemoryQueue, MemoryStore, StoredMessage
 from streamfw.memory.transaction import MemoryTransaction
 from streamfw.message import Outgoing
 from streamfw.outcome import ACK, Ack, Outcome
+from streamfw.vocabulary.queue_table import QueueTable
 
 from ._broker_fields import Arrival, SourceWithFields, has_fields
 from ._caller_transactions import FakeCallerUnit, UncommittedPublishes

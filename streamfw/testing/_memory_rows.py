@@ -17,12 +17,12 @@ from uuid import UUID
 import msgspec
 
 from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import fields_of
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.codec.frozen_time import encode_date
 from streamfw.codec.row_types import ANY_TYPE
 from streamfw.message import Outgoing
+from streamfw.vocabulary.queue_table import QueueTable
 
 _encode = msgspec.json.Encoder(decimal_format="number", enc_hook=encode_date).encode
 

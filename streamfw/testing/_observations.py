@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, overload
 
 from streamfw.app import App
 from streamfw.app.handler_lookup import find_queue
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import ROW_CODEC
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.codec import Codec, JsonCodec, decoded
@@ -21,6 +20,7 @@ from streamfw.outcome import Ack, DeadLetter, Drop, Outcome, Retry
 from streamfw.util.conversions import enum_value
 from streamfw.vocabulary.app_argument import require_app
 from streamfw.vocabulary.handler_types import AnyHandler
+from streamfw.vocabulary.queue_table import QueueTable
 from streamfw.vocabulary.switch import Switch
 
 from ._records import Published, Received, SentMessage, SubscriberRecorder

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from streamfw.app import App
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.administration import Administration
 from streamfw.message import Message
+from streamfw.vocabulary.queue_table import QueueTable
 
 from ._records import SubscriberRecorder
 

@@ -26,13 +26,13 @@ from pathlib import Path
 from typing import Any
 
 from streamfw.broker import Delivery
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.engine.runtime.pump import Pump
 from streamfw.engine.runtime.worker_pool import WorkerPool, WorkerState
 from streamfw.engine.runtime.worker_pool_batches import BatchWorkerPool
 from streamfw.errors import StreamError
 from streamfw.message import Message, Outgoing
 from streamfw.outcome import DeadLetter, Outcome, Retry
+from streamfw.vocabulary.queue_table import QueueTable
 
 from ._clock import VirtualClock, real_time
 from ._records import PublishRecorder, SentMessage, SubscriberRecorder, deliveries_of

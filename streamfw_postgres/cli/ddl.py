@@ -6,12 +6,12 @@ from typing import Annotated, cast, get_args
 
 import typer
 
-from streamfw.brokerkit.own_tables.options import Form
 from streamfw.brokerkit.own_tables.routes import Reader
 from streamfw.cli.app_loading import is_named_by_variable
 from streamfw.cli.output import AppOption, BrokerUrl, CommandError, reporting
 from streamfw.config.reading import read
 from streamfw.util.printable import one_line, printable
+from streamfw.vocabulary.queue_table import Form
 from streamfw_postgres.broker import PostgresBroker
 from streamfw_postgres.own_tables.ddl import build_ddl, default_table
 from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA

@@ -14,7 +14,6 @@ from collections.abc import Iterator, Sequence
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables import QueueTable
-from streamfw.brokerkit.own_tables.options import WRITTEN_ROLES
 from streamfw.brokerkit.own_tables.validation import (
     TableSubscription,
     column_mistakes,
@@ -22,6 +21,7 @@ from streamfw.brokerkit.own_tables.validation import (
     subscriber_mistakes,
 )
 from streamfw.errors import BrokerRefused
+from streamfw.vocabulary.queue_table import WRITTEN_ROLES
 from streamfw_postgres.schema.identifiers import quoted
 
 from .catalog import TableInfo

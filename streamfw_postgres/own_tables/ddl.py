@@ -15,9 +15,9 @@ from enum import Enum
 from typing import Final
 from uuid import UUID
 
-from streamfw.brokerkit.own_tables.options import Form, QueueTable
 from streamfw.brokerkit.own_tables.routes import Reader
 from streamfw.codec.row_types import AcceptedTypes
+from streamfw.vocabulary.queue_table import Form, QueueTable
 from streamfw_postgres.publish.notifications import wake_address
 from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.store.scripts import literal

@@ -13,9 +13,9 @@ from itertools import count
 from typing import Final, NamedTuple
 
 from streamfw.brokerkit.leases.table import DEAD, DEFER, DONE, RETRY, RowUpdate
-from streamfw.brokerkit.own_tables.placeholders import fill_placeholders
 from streamfw.brokerkit.own_tables.rows import STILL_PENDING_TEXT, TableRow
 from streamfw.outcome import ACK, DeadLetter
+from streamfw.util.sql_placeholders import fill_placeholders
 from streamfw_postgres.schema.content import insert_sql
 from streamfw_postgres.schema.identifiers import quoted, with_schema
 from streamfw_postgres.schema.receivers import receivers_sql

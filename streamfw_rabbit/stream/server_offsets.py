@@ -29,10 +29,10 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote, urlsplit
 
 from streamfw.brokerkit.secrets import Password, Secret
-from streamfw.brokerkit.spelling import clean_url
 from streamfw.contracts.store.offsets import Bookmark, OffsetStore, Place
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, redact
 from streamfw.util.cancellation import ended
+from streamfw.vocabulary.spelling import clean_url
 from streamfw_rabbit.private import RSTREAM
 
 if TYPE_CHECKING:

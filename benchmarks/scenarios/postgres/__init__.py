@@ -15,7 +15,7 @@ from benchmarks.harness.loops import run
 from benchmarks.harness.tables import figure, ratio, table, uncompared, wrapped
 from benchmarks.peers import postgres_queues as peers
 from benchmarks.peers import ruststream
-from streamfw.brokerkit.own_tables.options import Form
+from streamfw.vocabulary.queue_table import Form
 
 from .jobs import Publishes, Rows
 from .own_table import OwnTable, Replying

@@ -13,7 +13,7 @@ from benchmarks.common.source_loop import CLAIM
 from benchmarks.common.tally import Tally
 from benchmarks.peers.ruststream import CREATE, TABLE
 from streamfw import App, Publisher, subscriber
-from streamfw.brokerkit.own_tables.options import Form, QueueTable
+from streamfw.vocabulary.queue_table import Form, QueueTable
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.own_tables.catalog import read_table_info
 from streamfw_postgres.own_tables.claims import ClaimSql

@@ -14,6 +14,6 @@ The checks at the start (`validation`), the values of new and requeued rows (`ro
 (`admin_logic`) read only these facts.
 """
 
-from .options import QueueTable
+from streamfw.vocabulary.queue_table import QueueTable
 
 __all__ = ["QueueTable"]

@@ -14,9 +14,9 @@ from typing import Protocol
 from streamfw.contracts.administration import QueueStatus
 from streamfw.errors import BrokerRefused, NotPutBack
 from streamfw.message import Message, dead_letter_headers
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .facts import TableFacts
-from .options import QueueTable
 from .routes import Reader, TableRoutes
 
 

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
+from streamfw.vocabulary.queue_table import QueueTable
 
-from .options import QueueTable
 from .routes import FindsTables
 
 

@@ -12,8 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from streamfw.broker import Capabilities, Exemption, Subscription
-
-from .options import QueueTable
+from streamfw.vocabulary.queue_table import QueueTable
 
 _FORM_DESCRIPTIONS: Final = {
     "lease": "a claim writes an expiry into the row; the rows of a dead process are free when it has passed",

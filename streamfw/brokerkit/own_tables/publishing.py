@@ -26,10 +26,10 @@ from streamfw.errors import Rejected
 from streamfw.errors.option_errors import near
 from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, SEND_HEADER, STAMP_HEADER, TOMBSTONE, Outgoing
 from streamfw.util.lazy_text import translate_lazy_text
+from streamfw.vocabulary.queue_table import TIME_ROLES, QueueTable, needs_column
 
 from .decoding import RowBodyDecoder
 from .facts import ColumnFacts
-from .options import TIME_ROLES, QueueTable, needs_column
 
 # Headers that streamfw adds to any message: the content type, its own, and the trace context of OpenTelemetry. A table
 # without a column for headers drops them, instead of rejecting the message.

@@ -32,9 +32,9 @@ from streamfw.brokerkit.leases.source import TableSource
 from streamfw.brokerkit.suspects import has_crash_limit
 from streamfw.contracts.limits import RateStore
 from streamfw.errors import BrokerError
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .crash_notes import CrashNotes
-from .options import QueueTable
 from .retry_memory import RetryMemory
 from .rows import Obstructed, OwnTableStatements, SkippedRows, TableRow, UnclaimableRow
 

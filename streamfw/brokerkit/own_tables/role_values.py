@@ -9,9 +9,9 @@ from enum import Enum
 from typing import Final, TypeAlias
 
 from streamfw.message import EXPIRES
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .facts import ColumnFacts, TableFacts
-from .options import QueueTable
 
 _RESET_ROLES: Final = ("leased_until", "token", "attempts", "due", "done", "dead", "error", "status")
 

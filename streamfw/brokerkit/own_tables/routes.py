@@ -25,8 +25,7 @@ from streamfw.contracts.optional import Contract
 from streamfw.errors import PublishError
 from streamfw.errors.option_errors import refuse
 from streamfw.message import ON_DEAD_LETTER, Outgoing
-
-from .options import QueueTable
+from streamfw.vocabulary.queue_table import QueueTable
 
 __all__ = ["FindsTables"]
 

@@ -14,10 +14,10 @@ from typing import Final, NamedTuple, TypeAlias
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
 from streamfw.errors.option_errors import near
+from streamfw.vocabulary.queue_table import TIME_ROLES, WRITTEN_ROLES, QueueTable
 
 from .decoding import RowBodyDecoder
 from .facts import ColumnFacts, TableFacts
-from .options import TIME_ROLES, WRITTEN_ROLES, QueueTable
 
 _TIME_DESCRIPTION: Final = "a timestamp or an integer of at least 4 bytes"
 _BODY_KINDS: Final = ("bytes", "json", "text"), "JSON, text or bytes"

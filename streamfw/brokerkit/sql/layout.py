@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from streamfw.brokerkit.leases.rows import RowId
-from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .database import Dialect, ResultRow, Session, chunks, qmarks
 from .schema import MESSAGES

@@ -20,12 +20,12 @@ from streamfw.brokerkit.own_tables.admin_logic import (
     refuse_if_not_pending,
     restore_row,
 )
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.role_values import CLEARED_EXPIRY
 from streamfw.brokerkit.own_tables.routes import Reader, TableRoutes
 from streamfw.brokerkit.own_tables.rows import TableRow
 from streamfw.contracts.administration import DeadLetters, QueueStatus
 from streamfw.message import Headers, Message
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .database import SECOND, Database, Session, chunks
 from .layout import select_sorted

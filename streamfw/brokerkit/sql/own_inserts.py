@@ -9,12 +9,12 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, TypeAlias
 
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import mark_of_insert, rejection
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.errors import BrokerRefused, PublishError, Rejected
 from streamfw.errors.publishes import with_cause
 from streamfw.message import Outgoing
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .database import Session, qmarks
 from .insert_marks import mark_unless_copy, remove_expired, unmark

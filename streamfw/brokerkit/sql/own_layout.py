@@ -10,12 +10,12 @@ from collections.abc import Mapping
 
 from streamfw.brokerkit.own_tables.decoding import RowBodyDecoder
 from streamfw.brokerkit.own_tables.facts import TableFacts
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import column_values, rejection
 from streamfw.brokerkit.own_tables.role_values import new_values, reset_values
 from streamfw.brokerkit.own_tables.validation import body_columns
 from streamfw.codec.row_types import ANY_TYPE, AcceptedTypes
 from streamfw.message import Outgoing
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .database import SECOND, Dialect, Session, Work
 from .layout import Layout

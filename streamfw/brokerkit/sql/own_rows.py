@@ -32,7 +32,6 @@ from streamfw.brokerkit.leases.table import (
     dead_letter_headers_of,
 )
 from streamfw.brokerkit.own_tables.dead_letters import ROW_HEADER, ROW_ORIGIN_HEADER
-from streamfw.brokerkit.own_tables.placeholders import fill_placeholders
 from streamfw.brokerkit.own_tables.retry_memory import REFUSAL_COOLDOWN_SECONDS
 from streamfw.brokerkit.own_tables.rows import (
     STILL_PENDING_TEXT,
@@ -49,6 +48,7 @@ from streamfw.codec.frozen_time import encode_date
 from streamfw.errors import BrokerError, BrokerRefused, UnknownRefusal
 from streamfw.message import Outgoing
 from streamfw.outcome import ACK, DeadLetter
+from streamfw.util.sql_placeholders import fill_placeholders
 
 from .database import SECOND, ResultRow, Session, qmarks
 from .layout import Layout

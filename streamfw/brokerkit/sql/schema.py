@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.vocabulary.queue_table import QueueTable
 
 FORMAT: Final = 1
 """The version of the tables' format. Additions leave it as it is.

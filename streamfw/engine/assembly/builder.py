@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.component import Component
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import StreamError
 from streamfw.inbox.inbox import inbox_warnings
 from streamfw.jobs.schedules.scheduler import Scheduler
 from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.queue_table import QueueTable
 from streamfw.vocabulary.schedule import Schedule
 
 from .built_app import AppDeclaration, Built, BuiltSubscriber, subscriptions_at

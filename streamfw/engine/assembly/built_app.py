@@ -11,7 +11,6 @@ from typing import Any
 import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Source, Subscription
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import Codec
 from streamfw.component import Component, UsingSubscriber
 from streamfw.config.settings import Settings
@@ -31,6 +30,7 @@ from streamfw.util.functions import name_of
 from streamfw.vocabulary.declaration import Declaration, PublishTarget
 from streamfw.vocabulary.handler_queue import FindQueue, QueueOfPublish
 from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
+from streamfw.vocabulary.queue_table import QueueTable
 from streamfw.vocabulary.template import Template
 
 from .calls.switch_dispatch import SwitchDispatcher

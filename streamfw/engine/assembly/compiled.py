@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.component import Component
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Call
 from streamfw.vocabulary.parameters import Borrowed
+from streamfw.vocabulary.queue_table import QueueTable
 
 __all__ = ["Compiled", "Handler", "ProviderDefault"]
 

@@ -19,11 +19,11 @@ from typing import Final, cast
 import msgspec
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.contracts.source_facts import facts_of
 from streamfw.contracts.store.simulated import SimulatedDatabase
 from streamfw.util.conversions import exact_text, name_text
 from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.spelling import strip_quotes
 
 from .own_classes import is_streamfw_object
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import Any
 
 from streamfw.broker import UnitOfWork
-from streamfw.brokerkit.own_tables.options import QueueTable, needs_column
 from streamfw.brokerkit.own_tables.publishing import ROW_CODEC, check_message, fields_of, rejection
 from streamfw.codec import Codec
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX, PREFIX_SLICE
@@ -18,6 +17,7 @@ from streamfw.errors import Rejected, TooLarge
 from streamfw.message import CONTENT_TYPE, NO_HEADERS, TOMBSTONE, Headers, Outgoing, new_message_id, with_json_type
 from streamfw.unit_of_work.store_name import SET_STORE_HINT
 from streamfw.vocabulary.publish_options import PublishOptions, encoding_error, outgoing
+from streamfw.vocabulary.queue_table import QueueTable, needs_column
 from streamfw.vocabulary.sizes import LONGEST
 
 from .broadcasts import PublishedBroadcasts

@@ -11,7 +11,6 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Unpack, get_args, overload
 from uuid import UUID
 
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.routing import DeclaredObject
 from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
@@ -21,6 +20,7 @@ from streamfw.util.functions import name_of
 from streamfw.vocabulary.handler_queue import HandlerQueue
 from streamfw.vocabulary.handler_types import AnyHandler, BatchHandlerOf, HandlerOf, RawHandler
 from streamfw.vocabulary.publish_options import PublishOptions
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .job_recording import PathOfName
 

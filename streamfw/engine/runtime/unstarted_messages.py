@@ -9,10 +9,10 @@ from __future__ import annotations
 import math
 
 from streamfw.broker import Delivery
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.observe.due_times import earliest_due
 from streamfw.observe.outbox_queues import outbox_wait
 from streamfw.util.clock import wall_time
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .pump_parts import PumpParts
 from .pump_plan import PumpPlan

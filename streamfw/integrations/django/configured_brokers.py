@@ -10,11 +10,11 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.reading import read
 from streamfw.errors import ConfigError
 from streamfw.util.django_setup import has_tasks
+from streamfw.vocabulary.spelling import strip_quotes
 
 
 class ConfiguredBroker(NamedTuple):

@@ -8,7 +8,6 @@ from unittest.mock import DEFAULT, Mock
 import pytest
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.publish_sends import PublishMarks
 from streamfw.component import Component
 from streamfw.errors import BrokerRefused, BrokerUnavailable
@@ -17,6 +16,7 @@ from streamfw.message import STAMP_HEADER, Message
 from streamfw.outcome import Alone
 from streamfw.outcome.call_result import messages_of
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps
+from streamfw.vocabulary.queue_table import QueueTable
 from tests.virtual_time import in_virtual_time
 
 from .rig import deferral, given, new_marks, sent, using

@@ -6,8 +6,8 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from streamfw import App, Publisher, QueueTable, SharedCommit, subscriber
-from streamfw.brokerkit.own_tables.placeholders import fill_placeholders, placeholder_names
 from streamfw.errors import BuildError, Rejected
+from streamfw.util.sql_placeholders import fill_placeholders, placeholder_names
 
 from .kit import Job, handler_of, jobs
 

@@ -12,8 +12,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from streamfw import App, Message, Shared
 from streamfw.broker import Subscription
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.administration import Administration
+from streamfw.vocabulary.queue_table import QueueTable
 from streamfw_mysql import MySqlBroker
 from streamfw_postgres import Log, PostgresBroker
 from streamfw_sqlite import SqliteBroker

@@ -7,9 +7,9 @@ import streamfw_mysql
 import streamfw_postgres
 import streamfw_sqlite
 from streamfw import Shared
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.testing.conformance import _service
 from streamfw.testing.conformance._service import LONG_SECONDS
+from streamfw.vocabulary.queue_table import QueueTable
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_nats import NatsBroker
 from streamfw_postgres import Log, PostgresOffsets, Wal

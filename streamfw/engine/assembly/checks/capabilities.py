@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from typing import Final
 
 from streamfw.broker import Broker, Capabilities
-from streamfw.brokerkit.own_tables.options import QueueTable, needs_column
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.outcome import Retry
 from streamfw.unit_of_work.store_name import SET_STORE_HINT
 from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.queue_table import QueueTable, needs_column
 
 __all__ = ["capability_warnings", "unsupported_options"]
 

@@ -15,7 +15,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from os import PathLike
 from typing import Any
 
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import Codec
 from streamfw.contracts.limits import Limit, limits_of
 from streamfw.engine.assembly.transaction_plan import requested_database
@@ -27,6 +26,7 @@ from streamfw.util.functions import name_of
 from streamfw.util.remedies import TIME_ZONE_REMEDIES, attempts_remedy, seconds_remedy, text_remedy
 from streamfw.util.signatures import signature_of
 from streamfw.vocabulary.declaration import Batch, Declaration, SharedCommit, SubscriberOptions
+from streamfw.vocabulary.queue_table import QueueTable
 
 __all__ = ["call_mistakes", "codec_mistake", "middleware_mistakes", "option_mistakes"]
 

@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from types import NoneType
 from typing import NamedTuple
 
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import JsonCodec, MsgpackCodec
 from streamfw.codec.type_fit import describe_misfit
 from streamfw.engine.assembly.built_app import AppDeclaration, BuiltSubscriber
@@ -24,6 +23,7 @@ from streamfw.message import Message
 from streamfw.util.functions import location_of
 from streamfw.vocabulary.declaration import PublishTarget
 from streamfw.vocabulary.middleware import is_builtin_layer
+from streamfw.vocabulary.queue_table import QueueTable
 
 
 class _Sender(NamedTuple):

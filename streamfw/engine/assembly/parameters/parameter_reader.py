@@ -23,7 +23,6 @@ from collections.abc import Callable, Sequence
 from inspect import Parameter
 from typing import Any, Final, get_args, get_origin
 
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import JsonCodec
 from streamfw.codec.type_hints import split_markers
 from streamfw.component import Component
@@ -48,6 +47,7 @@ from streamfw.vocabulary.parameters import (
     State,
     UnitConnection,
 )
+from streamfw.vocabulary.queue_table import QueueTable
 from streamfw.vocabulary.template import can_take_value, convert_value
 
 from .driver_types import driver_mistake

@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 
 from streamfw.broker import Broker, Connection
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec.type_hints import split_markers
 from streamfw.component import Component, ComponentUse
 from streamfw.contracts.store.jobs import JobStore
@@ -31,6 +30,7 @@ from streamfw.jobs.recorder import job_name
 from streamfw.jobs.sender import JobSender, end_discarded
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.handler_queue import QueueOfPublish
+from streamfw.vocabulary.queue_table import QueueTable
 from streamfw.vocabulary.schedule import Schedule
 
 from .outbox import OutboxSetup

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.routing import DeclaresObjects
 from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.engine.assembly.enum_names import with_plain_fields
@@ -21,6 +20,7 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import SyncPublisher
 from streamfw.util.wildcards import has_wildcard_word
 from streamfw.vocabulary.declaration import Declaration, PublishTarget
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .services import Services
 

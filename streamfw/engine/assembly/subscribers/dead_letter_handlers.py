@@ -39,7 +39,6 @@ from typing import Final, cast, get_args, get_origin
 import msgspec
 
 from streamfw.broker import Broker, Connection
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import ROW_CODEC
 from streamfw.component import UsingSubscriber
 from streamfw.contracts.store.marks import MarkStore
@@ -57,6 +56,7 @@ from streamfw.unit_of_work.store_name import SET_STORE_HINT
 from streamfw.util.functions import function_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Middleware
+from streamfw.vocabulary.queue_table import QueueTable
 
 # The fewest attempts of a dead-letter handler. A crash uses up an attempt, and that must not lose the call, such as a
 # refund, even if the main subscriber has ``attempts=1``.

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import Codec, JsonCodec, MsgpackCodec, encoding_mistake
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.assembly.calls.body_decoding import SharedDecoders, SourceDecoderLookup
@@ -33,6 +32,7 @@ from streamfw.util.functions import location_of, run_location_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.lifespan import may_yield
 from streamfw.vocabulary.middleware import Call
+from streamfw.vocabulary.queue_table import QueueTable
 from streamfw.vocabulary.template import placeholders_in
 
 

@@ -17,10 +17,10 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.routes import FindsTables
 from streamfw.util.addresses import same_broker
 from streamfw.vocabulary.declaration import Declaration, PublishTarget
+from streamfw.vocabulary.queue_table import QueueTable
 
 from .table_routes import routes_of
 

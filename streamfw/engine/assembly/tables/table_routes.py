@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
+from streamfw.vocabulary.queue_table import QueueTable
 
 
 def routes_of(broker: Broker | None) -> TableRoutes | None:

@@ -15,7 +15,6 @@ from django.core.signals import setting_changed
 from django.db import DEFAULT_DB_ALIAS
 
 from streamfw.app import App
-from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.brokers import is_django
 from streamfw.config.settings import Settings
 from streamfw.errors import ConfigError
@@ -24,6 +23,7 @@ from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Jobs
 from streamfw.jobs.keeper import JobMonitor
 from streamfw.util.task_names import FIRINGS_PREFIX
+from streamfw.vocabulary.spelling import strip_quotes
 
 from .aliases import TaskAlias, database_of_tasks, validated_aliases
 from .database_advice import is_empty_database, require_chosen_database

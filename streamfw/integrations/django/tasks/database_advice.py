@@ -15,12 +15,12 @@ from urllib.parse import parse_qs
 from django.core import checks
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
-from streamfw.brokerkit.spelling import strip_quotes
 from streamfw.config.brokers import is_django
 from streamfw.config.reading import read
 from streamfw.errors import ConfigError
 from streamfw.integrations.django.real_databases import same_database
 from streamfw.integrations.django.urls import address_of_database, alias_of, url_of
+from streamfw.vocabulary.spelling import strip_quotes
 
 from .aliases import validated_aliases
 

@@ -13,8 +13,7 @@ import msgspec
 from streamfw.broker import Capabilities, Subscription
 from streamfw.contracts.leases import lease_mistakes
 from streamfw.contracts.source_facts import SourceFacts
-
-from .placeholders import placeholder_names
+from streamfw.util.sql_placeholders import placeholder_names
 
 Form: TypeAlias = Literal["lease", "rowlock", "advisory"]
 ROLES: Final = (
