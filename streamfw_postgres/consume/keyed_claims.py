@@ -136,7 +136,7 @@ class KeyedClaims:
     ) -> bool:
         """Apply the result of a tick, between two claims. Return whether to claim, even if it has found no rows."""
         self.has_rounds = self.has_rounds or any(priority >= FIRST_TURN for priority in priorities)
-        # Or the table has new rows.
+        # A key was locked at the last claim, or the table has new rows.
         should_claim = bool(self._locked_keys) or newest_id not in (None, self._cursors.newest_id)
         self._locked_keys.clear()
         # A hold is over. Delete it, and start from the beginning of the queue, where that key's rows are. Restarts are
