@@ -29,6 +29,7 @@ from streamfw.contracts.broker import (
     Waiting,
 )
 from streamfw.contracts.preflight import Preflight
+from streamfw.contracts.source_facts import SourceFacts
 
 __all__ = [
     "PROMISES",
@@ -50,6 +51,7 @@ __all__ = [
     "Routed",
     "Settlement",
     "Source",
+    "SourceFacts",
     "SourceState",
     "Subscription",
     "UnitOfWork",

@@ -12,9 +12,8 @@ from collections.abc import Hashable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
-from streamfw.broker import REPLY_PREFIX, Route, Subscription
+from streamfw.broker import REPLY_PREFIX, Route, SourceFacts, Subscription
 from streamfw.brokerkit import Headers, is_unasked_copy, unwrap_enum_fields
-from streamfw.contracts.source_facts import SourceFacts
 from streamfw.message import ORIGIN
 
 INBOX_PREFIXES: Final = (REPLY_PREFIX, "_INBOX.", "streamfw.broadcast.")

@@ -53,7 +53,9 @@ class AmqpQueue(Protocol):
 
 
 class SourceFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What a source object reads. The values are the user's options, which the build may not have checked yet.
+    """What a source object reads, as its method `_facts` returns it.
+
+    The values are the user's options, which the build may not have checked yet.
 
     - `pattern`: a regular expression for the names that it reads.
     - `subject`: a filter of NATS, perhaps with wildcards.
@@ -103,5 +105,5 @@ def facts_of(source: object) -> SourceFacts:
         return _NO_FACTS
     if isinstance(source, StatesFacts):
         return source._facts()
-    # The source object of a third party states nothing, but its stored marks and pauses depend on its pattern.
+    # The source object of a third party may state nothing, but its stored marks and pauses depend on its pattern.
     return SourceFacts(pattern=getattr(source, "pattern", None))
