@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from contextlib import suppress
 
 import pytest
 from playwright.async_api import async_playwright, expect
@@ -82,10 +83,17 @@ async def a_double_click_runs_a_schedule_once(page):
     async with app.running(), served(slow_link) as url:
         await page.goto(f"{url}/login?token={TOKEN}&next=schedules")
         await page.get_by_role("link", name="Run now").click()
-        box = await page.get_by_role("button", name="Run now").bounding_box()
+        button = page.get_by_role("button", name="Run now")
+        await button.wait_for()
+        await page.wait_for_load_state()  # its styles move the button
+        box = await button.bounding_box()
         await page.mouse.click(box["x"] + 5, box["y"] + 5)
         await eventually(lambda: runs)
-        await page.mouse.click(box["x"] + 5, box["y"] + 5)
+        async with asyncio.timeout(PATIENCE / 1000):
+            while not both_have_arrived.is_set():  # a click on a page that is being left can get lost
+                await page.mouse.click(box["x"] + 5, box["y"] + 5)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(both_have_arrived.wait(), 3)
         await expect(page.locator("h1")).to_have_text("Schedules")
         await eventually(lambda: app.snapshot().subscribers[0].diagnosis.state == "idle")
     assert (len(posts), runs) == (2, [1])
