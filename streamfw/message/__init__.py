@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import secrets
 import time
-import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
@@ -164,11 +163,11 @@ class Headers(Mapping[str, str]):
     def __setattr__(self, name: str, value: object) -> None:
         if name == "pairs" and hasattr(self, name):
             advice = "write message.headers = message.headers.merged({..})"
-            warnings.warn(f"assigning `pairs` changes every message with these Headers: {advice}", stacklevel=2)
+            raise AttributeError(f"assigning `pairs` would change every message with these Headers: {advice}")
         super().__setattr__(name, value)
 
 
-_set_pairs = vars(Headers)["pairs"].__set__  # sets the slot directly, past the warning of `Headers.__setattr__`
+_set_pairs = vars(Headers)["pairs"].__set__  # sets the slot directly, past the check of `Headers.__setattr__`
 
 
 def _header_pair(pair: tuple[object, object]) -> Pair:

@@ -45,11 +45,11 @@ def test_surrogates_that_stand_for_no_byte_are_refused() -> None:
         Headers({"a": "\ud800"})
 
 
-def test_a_change_warns_because_messages_share_them():
+def test_a_change_is_refused_because_messages_share_them():
     headers = Headers({"a": "1"})
-    with pytest.warns(UserWarning, match="merged"):
+    with pytest.raises(AttributeError, match="merged"):
         headers.pairs += (("b", b"2"),)
-    assert pickle.loads(pickle.dumps(headers)) == copy.deepcopy(headers) == Headers({"a": "1", "b": "2"})
+    assert pickle.loads(pickle.dumps(headers)) == copy.deepcopy(headers) == Headers({"a": "1"})
 
 
 def test_a_subclass_keeps_its_own_attributes():
