@@ -136,22 +136,23 @@ class ChannelLifecycle:
         await self._prefetch_agreement.sync()
         try:
             lifts_timeout = self._timeout_guard.should_lift(connection.server_version)
-            await self._open_channel(connection, lifts_timeout)
+            has_timeout = not lifts_timeout and self._timeout_guard.may_have_timeout(connection.server_version)
+            await self._open_channel(connection, lifts_timeout, has_timeout)
         except PreconditionFailed as error:
             if not is_lift_refused(error):
                 raise
             # AMQP does not show the type of a queue that others have declared. This one has no timeout to lift.
-            await self._open_channel(connection, lifts_timeout=False)
+            await self._open_channel(connection, lifts_timeout=False, has_timeout=False)
         self._setup.start_adopting_dead_letters(self._tasks)
 
-    async def _open_channel(self, connection: ServerConnection, lifts_timeout: bool) -> None:
+    async def _open_channel(self, connection: ServerConnection, lifts_timeout: bool, has_timeout: bool) -> None:
         """Open a channel, and start its consumer. After an error, the channel is closed again."""
         channel = await connection.channel(timeout=self._consuming.options.timeout)
         self._window.start_channel(self._prefetch_agreement.size)
         try:
             # A queue that was deleted just now is declared again by the next try.
             with missing_as_transient(self._plan):
-                unsettled = self._make_current(channel, connection.server_version, lifts_timeout)
+                unsettled = self._make_current(channel, connection.server_version, lifts_timeout, has_timeout)
                 await self._start_consumer(unsettled, connection.server_version)
         except BaseException:
             if self._state.is_current(channel.channel_id):
@@ -159,7 +160,9 @@ class ChannelLifecycle:
             await channel.close()
             raise
 
-    def _make_current(self, channel: Channel, server_version: Version, lifts_timeout: bool) -> UnsettledDeliveries:
+    def _make_current(
+        self, channel: Channel, server_version: Version, lifts_timeout: bool, has_timeout: bool
+    ) -> UnsettledDeliveries:
         """Make `channel` the current one, and listen to it. Return the object that will have its deliveries."""
         unsettled = UnsettledDeliveries(
             channel,
@@ -169,6 +172,7 @@ class ChannelLifecycle:
             server_version=server_version,
             timeout=self._timeout_guard.seconds,
             lifts_timeout=lifts_timeout,
+            has_timeout=has_timeout,
             may_park=self._timeout_guard.may_park(server_version),
             recovery=self._recovery,
             on_acks_allowed=self._on_acks_allowed,

@@ -58,7 +58,7 @@ class DeliveryAges:
 
     It warns if a delivery is unsettled for half of `timeout` seconds, once for all that have arrived by then. `where`
     names the subscriber, for the log. `is_exempt`: the server will not take the delivery back, because it is parked or
-    the timeout is lifted. Then there is no warning. `is_ordered`: the subscriber is ordered, which the warning says.
+    no timeout applies. Then there is no warning. `is_ordered`: the subscriber is ordered, which the warning says.
     """
 
     def __init__(self, where: str, timeout: float, is_exempt: bool, is_ordered: bool = False) -> None:

@@ -43,10 +43,15 @@ class TimeoutGuard:
         self._window = window
         self._timer: asyncio.TimerHandle | None = None
 
+    def may_have_timeout(self, server_version: Version) -> bool:
+        """Return False if the queue is known to have no timeout. Only a declaration proves that it is a classic one."""
+        is_classic = self._plan.source.type == "classic" and self._plan.declare == "declare"
+        return server_version < QUORUM_TIMEOUTS or not is_classic
+
     def should_lift(self, server_version: Version) -> bool:
         """Return whether a new consumer should ask the queue never to take its messages back."""
-        has_timeout = self._plan.source.type == "quorum" and server_version >= QUORUM_TIMEOUTS
-        return has_timeout and not self._is_timeout_wanted
+        can_lift = server_version >= QUORUM_TIMEOUTS and self.may_have_timeout(server_version)
+        return can_lift and not self._is_timeout_wanted
 
     def may_park(self, server_version: Version) -> bool:
         """Return whether a new channel should park its deliveries, once a late one cannot be requeued."""

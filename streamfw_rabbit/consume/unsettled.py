@@ -49,6 +49,7 @@ class UnsettledDeliveries:
     - `on_acks_allowed`: called when the consumer allows acknowledgements again, after a change of its prefetch.
     - `recovery`: holds the redelivered messages that were taken from here, and have not reached the pump yet.
     - `lifts_timeout`: the consumer asks the queue never to take its messages back.
+    - `has_timeout`: False if the timeout is lifted, or if the queue is known to have none.
     - `may_park`: late deliveries are parked, unless they are requeued.
     """
 
@@ -88,6 +89,7 @@ class UnsettledDeliveries:
         server_version: Version,
         timeout: float,
         lifts_timeout: bool,
+        has_timeout: bool,
         may_park: bool,
         recovery: Recovery | None,
         on_acks_allowed: Callable[[], None],
@@ -120,7 +122,7 @@ class UnsettledDeliveries:
         self._ages = DeliveryAges(
             plan.where,
             timeout,
-            is_exempt=self._may_park or lifts_timeout,
+            is_exempt=self._may_park or not has_timeout,
             is_ordered=subscription.ordered_by is not None,
         )
         self._has_ended = False  # the channel is gone

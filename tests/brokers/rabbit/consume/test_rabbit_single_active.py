@@ -80,6 +80,32 @@ async def test_fetched_messages_wait_beyond_the_servers_timeout(own_rabbit, decl
     assert replicas.begun == [("active", number) for number in range(20)]
 
 
+@pytest.mark.parametrize(
+    ("declare", "stated", "kind"),
+    [
+        ("declare", "classic", "classic"),
+        pytest.param("passive", "classic", "classic", marks=pytest.mark.repetition),
+        pytest.param("passive", "quorum", "classic", marks=pytest.mark.repetition),
+        pytest.param("passive", "classic", "quorum", marks=pytest.mark.repetition),
+    ],
+)
+async def test_no_type_of_queue_gets_the_timeout_or_its_warning(own_rabbit, caplog, declare, stated, kind):
+    server = own_rabbit.facts
+    shorten_the_timeout(server)
+    replicas = Replicas(RabbitQueue(new_name(), type=stated, single_active=True, declare=declare))
+    if declare != "declare":
+        await declare_as_others(server, replicas.queue.name, kind, single_active_consumer=True)
+
+    active = replicas.app("active", server.url, consumer_timeout=TIMEOUT)
+    async with active.running(), replicas.app("standby", server.url, consumer_timeout=TIMEOUT).running():
+        await replicas.publish(active, range(3))
+        await outlast_the_timeout(server)
+        replicas.gate.set()
+        await eventually(lambda: len(replicas.begun) >= 3)
+    assert replicas.begun == [("active", number) for number in range(3)]
+    assert "is not settled" not in caplog.text
+
+
 @pytest.mark.repetition
 async def test_without_heartbeats_the_servers_timeout_frees_the_messages(own_rabbit):
     """Nothing else would take them from a frozen process."""
