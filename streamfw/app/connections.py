@@ -74,6 +74,11 @@ class Connections:
 
     async def connect_all(self, stack: AsyncExitStack, backoff: StartBackoff, serves_requests: bool) -> None:
         """Connect to one broker after another. `stack` closes the hubs, and then the connections in reverse order."""
+        has_connections = not all(broker.process_local for broker in self._built.brokers.values())
+        for path in self._built.publish_paths.values():
+            path.app_loop.bind(has_connections)
+            stack.callback(path.app_loop.unbind)
+
         for name, broker in self._built.brokers.items():
             if not self._built.has_url(name):
                 continue
@@ -116,16 +121,15 @@ class Connections:
         Raises `NotRunning`, `ConfigError` for an unknown name or a missing URL, or `BrokerUnavailable` for a late
         broker.
         """
-        connection = self.open.get(name)
-        if connection is None:
-            if name in self._built.brokers:
-                require_url(self._built, name)
-            self.late_brokers.raise_if_unreachable(name)
-            if self._status.started:  # all other brokers are connected by now, so the name is wrong
-                suggestion = near(name, self._built.brokers)
-                raise ConfigError(f"brokers.{name}", f"{describe_unknown_broker(name)}{suggestion}")
-            raise NotRunning(f"broker {name!r} is not connected: publish {WHILE_RUNNING}")
-        return connection
+        if name in self.open:  # Each publish comes here, and `get` would cost a call.
+            return self.open[name]
+        if name in self._built.brokers:
+            require_url(self._built, name)
+        self.late_brokers.raise_if_unreachable(name)
+        if self._status.started:  # all other brokers are connected by now, so the name is wrong
+            suggestion = near(name, self._built.brokers)
+            raise ConfigError(f"brokers.{name}", f"{describe_unknown_broker(name)}{suggestion}")
+        raise NotRunning(f"broker {name!r} is not connected: publish {WHILE_RUNNING}")
 
     async def open_source(self, subscriber: BuiltSubscriber, pump: Pump) -> None:
         """Open the source of a subscriber's pump. Raises `BrokerError`."""

@@ -8,7 +8,6 @@ items.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
@@ -16,7 +15,6 @@ from streamfw.errors import BrokerClosed, BrokerRefused
 
 __all__ = ["Combined"]
 
-logger = logging.getLogger("streamfw")
 _MAX_ITEMS_PER_CALL: Final = 1000  # unless a single caller has more
 # How many iterations of the event loop `gathers` waits. It is more than one, because a worker may yield before its next
 # message.
@@ -26,12 +24,11 @@ _GATHER_ITERATIONS: Final = 3
 class _Request[T, R]:
     """The items of one caller, and the future for their results."""
 
-    __slots__ = ("done", "items", "loop")
+    __slots__ = ("done", "items")
 
     def __init__(self, items: Sequence[T]) -> None:
         self.items = items
-        self.loop = asyncio.get_running_loop()
-        self.done: asyncio.Future[Sequence[R]] = self.loop.create_future()
+        self.done: asyncio.Future[Sequence[R]] = asyncio.get_running_loop().create_future()
 
 
 class Combined[T, R]:
@@ -50,31 +47,14 @@ class Combined[T, R]:
         self._gather_iterations = _GATHER_ITERATIONS if gathers else 0
         self._requests: list[_Request[T, R]] = []
         self._task: asyncio.Task[None] | None = None  # runs `_run`; None while no request waits
-        # None if created outside an event loop.
-        self._loop: asyncio.AbstractEventLoop | None = asyncio._get_running_loop()
-        self._has_warned = False
 
     async def __call__(self, items: Sequence[T]) -> Sequence[R]:
         """Return the results for `items`. Raises what `call` raises."""
         request: _Request[T, R] = _Request(items)
-        if request.loop is not self._loop:
-            self._check_other_loop(request.loop)
         self._requests.append(request)
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name="streamfw combined calls")
         return await request.done
-
-    def _check_other_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Warn if two event loops make calls. That works until their calls overlap, so it is not refused."""
-        if self._loop is None or not self._loop.is_running():
-            self._loop = loop
-        elif not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "the app is used from a second event loop, as by asyncio.run(app.publish(..)) in a thread, which can "
-                'hang (logged once). A `def` handler takes a parameter `out: Annotated[SyncPublisher[T], "a queue"]`. '
-                "Other threads use asyncio.run_coroutine_threadsafe with the loop of the app, or a SyncApp"
-            )
 
     async def _run(self) -> None:
         """Make calls until no request is left. If this task is cancelled, fail all requests."""

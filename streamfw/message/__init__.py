@@ -465,6 +465,7 @@ class Outgoing(msgspec.Struct, gc=False, kw_only=True):
     - `original`: for a dead letter, the `Delivery` that has failed. A broker can copy properties from it that are not
       headers.
     - `given_headers`: the headers before publish middleware, if the app has any.
+    - `checked_id`: likewise the id. If middleware gives a job another one, that is checked too.
     """
 
     name: str
@@ -484,6 +485,7 @@ class Outgoing(msgspec.Struct, gc=False, kw_only=True):
     allow_unroutable: bool = False
     original: Message | None = None
     given_headers: Headers = NO_HEADERS
+    checked_id: str = ""
 
 
 _MAX_LEFT_OUT_BYTES: Final = 1000  # the length of `LEFT_OUT`; a key up to this length is never removed

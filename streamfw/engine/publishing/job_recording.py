@@ -15,8 +15,6 @@ from uuid import UUID
 from streamfw.errors import PublishError
 from streamfw.jobs.sender import JobSender
 from streamfw.message import IfWaiting, Outgoing, Placed
-from streamfw.orm.escapes import may_escape
-from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.util.conversions import name_text
 from streamfw.vocabulary.publish_options import PublishOptions, text_of_id
 
@@ -40,30 +38,23 @@ class JobRecordingPath:
         self.needs_loop = path.needs_loop
         self.forward = path.forward
 
-    async def publish(
+    def publish(
         self, name: str, payload: object, allow_unroutable: bool = False, /, **options: Unpack[PublishOptions]
-    ) -> str:
-        """Publish a job, and add its record. It repeats the steps of `PublishPath.publish`, which saves two calls."""
+    ) -> Awaitable[str]:
+        """Publish a job, and add its record."""
         if allow_unroutable:
             raise _unroutable_error(name)
-        if type(name) is not str:
-            name = name_text(name)
-        path = self._path
-        using = options.pop("using") if "using" in options else None
-        message = path.preparer.build_message(name, payload, options)
-        if using is not None:
-            message.using = path.caller_transaction(using)
-            self._jobs.offer_record(path, message)
-            if CURRENT_UNIT.get(None) is not None:
-                path.note_publish(name, using, message.using, message)
-        elif may_escape():
-            path.note_publish(name, using, message.using, message)
-        if "message_id" in options:
-            await self._jobs.check_id(path, message, options["message_id"])
+        return self._path.publish(name, payload, False, partial(self._send, options.get("message_id")), **options)
+
+    async def _send(self, given_id: object, message: Outgoing) -> None:
+        """Send the message of a job, and add its record. `given_id` is its ``message_id=``."""
+        if message.using is not None:
+            self._jobs.offer_record(self._path, message)
+        if given_id is not None:
+            await self._jobs.check_id(self._path, message, given_id)
         started_at = time.monotonic()
-        await path.send(message)
-        await self._jobs.add_published(path, [message], started_at)
-        return message.message_id
+        await self._path.send(message)
+        await self._jobs.add_published(self._path, [message], started_at)
 
     def publish_unique(
         self,

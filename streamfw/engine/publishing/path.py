@@ -11,6 +11,7 @@ This code runs for each message, so it avoids function calls where a comparison 
 
 from __future__ import annotations
 
+from asyncio import _get_running_loop
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
@@ -23,6 +24,7 @@ from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.health.reachability import Reachability
 from streamfw.errors import Duplicate, PublishError, Rejected, Unavailable, Unsupported
 from streamfw.errors.publishes import error_of_many
+from streamfw.jobs.sender import JobSender
 from streamfw.message import IfWaiting, Outgoing, Placed, Unique
 from streamfw.orm.escapes import may_escape
 from streamfw.unit_of_work import CURRENT_UNIT
@@ -33,6 +35,7 @@ from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions, text_of_id
 from streamfw.vocabulary.sizes import check_sizes
 
+from .app_loop import AppLoop
 from .broadcasts import queue_only_error
 from .cancellation import cancel_or_reschedule
 from .destination import Destination
@@ -42,7 +45,7 @@ from .preparer import MessagePreparer
 from .replies import ReplyInbox
 from .requester import Requester
 from .sinks import SinkChooser
-from .transmitter import Transmitter
+from .transmitter import JobIds, Transmitter
 
 
 class PublishPath:
@@ -55,6 +58,7 @@ class PublishPath:
     - `needs_loop`: returns whether a publish with this value of ``using=`` needs an event loop.
     - `has_timeouts`: some subscriber of the app has a timeout.
     - `end_discarded`: see `Forwarder`.
+    - `job_sender`: keeps the records of the app's jobs, if it has any.
 
     The broker's subscribers share the attribute `reachability`, which knows whether the broker can be reached.
     """
@@ -72,19 +76,22 @@ class PublishPath:
         needs_loop: Callable[[object], bool],
         has_timeouts: bool,
         end_discarded: EndDiscarded,
+        job_sender: JobSender | None,
     ) -> None:
         self.destination = destination
         self.codec = codec
         self.caller_transaction = caller_transaction
         self.needs_loop = needs_loop
+        self.app_loop = AppLoop()
         reachability = Reachability()
         self.reachability = reachability
         preparer = MessagePreparer(destination, codec)
         self.preparer = preparer
         sinks = SinkChooser(destination, connection, reachability)
         self._sinks = sinks
+        job_ids = None if job_sender is None else JobIds(job_sender.names, partial(job_sender.check_id, self))
         self.transmitter = Transmitter(
-            destination, sinks, reachability, preparer.check, middleware, around, has_timeouts
+            destination, sinks, reachability, preparer.check, middleware, around, has_timeouts, job_ids
         )
         self._escapes = EscapeChecks(destination, sinks)
 
@@ -95,7 +102,8 @@ class PublishPath:
         self.one_of_many = preparer.build_checked  # builds and checks one member of a set of jobs
         self.send = self.transmitter.send
         self.send_all = self.transmitter.send_all
-        requester = Requester(preparer, sinks, reachability, self.send, codec, partial(inbox, destination.broker))
+        own_inbox = partial(inbox, destination.broker)
+        requester = Requester(preparer, sinks, reachability, self.send, codec, own_inbox, self.app_loop)
         self.request = requester.request
         self.reply = requester.reply
         forwarder = Forwarder(destination, sinks, self.transmitter.count_results, end_discarded, preparer.broadcasts)
@@ -108,11 +116,18 @@ class PublishPath:
         self.stamps = destination.stamps
 
     async def publish(
-        self, name: str, payload: object, allow_unroutable: bool = False, /, **options: Unpack[PublishOptions]
+        self,
+        name: str,
+        payload: object,
+        allow_unroutable: bool = False,
+        send: NextPublish | None = None,
+        /,
+        **options: Unpack[PublishOptions],
     ) -> str:
         """Publish, and return the message id when the broker has accepted the message. Raises `PublishError`.
 
         With `allow_unroutable`, here and below, the broker may discard a message that no subscriber would get.
+        `send` replaces the path's own.
         """
         if type(name) is not str:  # saves a call
             name = name_text(name)  # such as a member of an enum
@@ -125,9 +140,12 @@ class PublishPath:
             # transaction.
             if CURRENT_UNIT.get(None) is not None:
                 self.note_publish(name, using, message.using, message)
-        elif may_escape():  # a quick test whether the caller may be in a transaction
-            self.note_publish(name, using, message.using, message)
-        await self.send(message)
+        else:
+            if _get_running_loop() is not self.app_loop.loop:
+                self.app_loop.check()
+            if may_escape():  # a quick test whether the caller may be in a transaction
+                self.note_publish(name, using, message.using, message)
+        await (send or self.send)(message)
         return message.message_id
 
     async def publish_unique(
@@ -166,6 +184,8 @@ class PublishPath:
         if if_waiting not in ("keep", "replace", "reject") or not 0 <= window < 10**9:
             raise ValueError(f"if_waiting={if_waiting!r}, window={window!r}: keep, replace or reject, and seconds")
         using = options.pop("using", None)
+        if using is None and _get_running_loop() is not self.app_loop.loop:
+            self.app_loop.check()
         message = self.preparer.build_message(name, payload, options)
         message.using = None if using is None else self.caller_transaction(using)
         unique = Unique(key, if_waiting, window)  # the broker or the store writes its decision into `unique.placed`
@@ -200,6 +220,8 @@ class PublishPath:
         if type(payloads) is not list:  # a list always passes the check, so the call is saved
             check_payloads("publish_many", name, payloads)
         using = options.pop("using", None)
+        if using is None and _get_running_loop() is not self.app_loop.loop:
+            self.app_loop.check()
         unit = None if using is None else self.caller_transaction(using)
 
         messages = self._encode_many(name, payloads, key_of, options)
@@ -272,7 +294,9 @@ class PublishPath:
         description = f"a call of {'cancel' if delay is None else 'reschedule'}({name!r})"
         self._escapes.check_change(description, using)
         unit = None
-        if using is not None:
+        if using is None:
+            self.app_loop.check()
+        else:
             # None means the handler's own transaction.
             unit = self.caller_transaction(using) or self._sinks.handler_unit()
             if unit is None:

@@ -6,6 +6,7 @@ and `Requester.reply` the handler's. Both go through the publish middleware.
 
 from __future__ import annotations
 
+from asyncio import _get_running_loop
 from collections.abc import Awaitable, Callable
 from typing import Any, Unpack
 
@@ -24,6 +25,7 @@ from streamfw.vocabulary.middleware import NextPublish
 from streamfw.vocabulary.passed_on_headers import has_passed_on_correlation_id
 from streamfw.vocabulary.publish_options import PublishOptions
 
+from .app_loop import AppLoop
 from .preparer import MessagePreparer
 from .replies import ReplyInbox
 from .sinks import SinkChooser
@@ -40,6 +42,7 @@ class Requester:
         send: NextPublish,
         codec: Codec,
         inbox: Callable[[], ReplyInbox],
+        app_loop: AppLoop,
     ) -> None:
         self._preparer = preparer
         self._sinks = sinks
@@ -47,6 +50,7 @@ class Requester:
         self._send = send
         self._codec = codec
         self._get_inbox = inbox
+        self._app_loop = app_loop
         self._decoders: dict[object, Callable[[bytes], Any]] = {}  # by the type of the reply
 
     async def request(
@@ -68,6 +72,8 @@ class Requester:
             name = name_text(name)
         if type(timeout) not in (int, float) and not hasattr(timeout, "__float__"):
             raise not_seconds_error(f"the timeout of the request to {name!r}", timeout)
+        if _get_running_loop() is not self._app_loop.loop:
+            self._app_loop.check()
         # Waiting for a broker that is unreachable counts towards the timeout. `startup_gate` is set while the broker
         # has been unreachable since the app started.
         if self._reachability.startup_gate is not None:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import cast
+from typing import NamedTuple, cast
 
 from streamfw.broker import Connection
 from streamfw.contracts.worker_state import CURRENT_WORKER
@@ -55,12 +55,20 @@ async def send(connection: Connection, message: Outgoing) -> None:
         raise results[0]
 
 
+class JobIds(NamedTuple):
+    """The `names` of an app's jobs. `check` takes a message and its id, and raises `Duplicate` if that is used up."""
+
+    names: frozenset[str]
+    check: Callable[[Outgoing, str], Awaitable[None]]
+
+
 class Transmitter:
     """Sends the messages for one broker.
 
     - `check`: raises `Rejected` for a message that the broker can never take.
     - `around`: wraps the middleware and the sending, for tracing.
     - `timed`: some subscriber of the app has a timeout. Only then is the duration of a publish measured.
+    - `job_ids`: checks an id that middleware gives to a job. None if the app has no jobs.
 
     The attribute `send` sends one message and raises its `PublishError`. The attributes `published` and `refused`
     count the messages that were accepted and those that were not.
@@ -75,6 +83,7 @@ class Transmitter:
         middleware: Sequence[PublishMiddleware],
         around: Callable[[NextPublish], NextPublish],
         timed: bool,
+        job_ids: JobIds | None,
     ) -> None:
         self._broker = destination.broker
         self._routes = destination.routes
@@ -86,6 +95,7 @@ class Transmitter:
         self._blockages = Blockages()  # the names that refuse messages now
         self._check = check
         self._timed = timed
+        self._job_ids = job_ids
         self._in_flight = 0  # messages that wait for the broker's confirmation
         self._in_flight_bytes = 0  # their bodies, without those of the first `FEW_MESSAGES`
         self.published = 0  # messages that were accepted
@@ -93,8 +103,8 @@ class Transmitter:
         self.has_middleware = bool(middleware)
         # Middleware may store a message to send it later, so the check must come before the middleware. Without
         # middleware, `_send` does the check, which saves a call.
-        # After each of the user's layers, `_convert_headers` repairs headers that it has replaced.
-        layers = [layer for user_layer in middleware for layer in (user_layer, _convert_headers)]
+        # After each of the user's layers, `_review_changes` looks at what that layer has replaced.
+        layers = [layer for user_layer in middleware for layer in (user_layer, self._review_changes)]
         send = self._with_check(compose_publish(self._send, layers)) if middleware else self._send
         self.send: NextPublish = around(send)
 
@@ -108,9 +118,28 @@ class Transmitter:
                 self.refused += 1
                 raise
             message.given_headers = message.headers
+            message.checked_id = message.message_id
             return send(message)
 
         return check_and_send
+
+    def _review_changes(self, message: Outgoing, call_next: NextPublish) -> Awaitable[object]:
+        """Repair the headers that a middleware has replaced, and check an id that it has given to a job.
+
+        A broker would fail on a plain mapping, and with it every other message that is sent in the same call. Headers
+        that were passed on from a received message are removed, if they would steer this one.
+        """
+        headers = cast("Headers | HeaderValues", message.headers)
+        if headers is not message.given_headers:
+            if not isinstance(headers, Headers):
+                message.headers = Headers(headers)
+            message.headers = without_added_steering(message)
+        job_ids = self._job_ids
+        # `checked_id` is empty in a message that middleware has made anew. Its id may be one that streamfw has chosen.
+        has_new_id = message.checked_id not in (message.message_id, "")
+        if has_new_id and job_ids is not None and message.name in job_ids.names:
+            return _send_unless_used(job_ids, message, call_next)
+        return call_next(message)
 
     async def _send(self, message: Outgoing) -> None:
         """Send one message to its sink, and record the result for the counters and for health.
@@ -262,13 +291,8 @@ class Transmitter:
         self._reachability.record_publish_error(error)
 
 
-def _convert_headers(message: Outgoing, call_next: NextPublish) -> Awaitable[object]:
-    """Convert headers that a middleware has replaced by a plain mapping. A broker would fail on such a mapping, and
-    with it every other message that is sent in the same call. Remove what it has passed on from a received message, if
-    that would steer this one."""
-    headers = cast("Headers | HeaderValues", message.headers)
-    if headers is not message.given_headers:
-        if not isinstance(headers, Headers):
-            message.headers = Headers(headers)
-        message.headers = without_added_steering(message)
-    return call_next(message)
+async def _send_unless_used(job_ids: JobIds, message: Outgoing, call_next: NextPublish) -> object:
+    """Pass on the message of a job. Raises `Duplicate` if its id is used up, because it would never be handled."""
+    await job_ids.check(message, message.message_id)
+    message.checked_id = message.message_id
+    return await call_next(message)

@@ -194,3 +194,31 @@ async def test_a_request_refuses_the_id_of_an_ended_job(local_url):
         for id in ("done", "cancelled"):
             with pytest.raises(Duplicate, match=f"has ended as '{id}'"):
                 await app.request("q", 1, int, message_id=id, timeout=2)
+
+
+@pytest.mark.parametrize("method", CALLS)
+async def test_an_id_from_publish_middleware_is_checked_too(local_url, method):
+    seen = []
+
+    async def name_by_order(message, call_next):
+        message.message_id = "order-1"
+        await call_next(message)
+
+    @subscriber("q")
+    async def work(act: str) -> None:
+        seen.append(act)
+        raise DeadLetter("no")
+
+    @subscriber("plain")
+    async def plain(act: str) -> None:
+        seen.append(act)
+
+    jobs = Jobs("q")
+    app = App(work, plain, name="shop", broker=local_url, components=[jobs], publish_middleware=[name_by_order])
+    async with app.running():
+        await reaches(jobs, await app.publish("q", "first"), "dead")
+        with pytest.raises(Duplicate, match="has ended as 'dead'"):
+            await getattr(app, method)("q", *CALLS[method])
+        await app.publish("plain", "no job")
+        await eventually(lambda: "no job" in seen)
+    assert seen == ["first", "no job"]

@@ -128,6 +128,7 @@ def make_services(
             needs_loop=LoopNeed(brokers.values(), has_middleware=bool(middleware)),
             has_timeouts=has_timeouts,
             end_discarded=jobs.discarded_job_ender(name),
+            job_sender=None if jobs.keeper is None else jobs.keeper.sender,
         )
     return Services(
         app=app,
