@@ -257,6 +257,8 @@ class Subscription:
 
     - `name`, `group`: what it subscribes to, and the group that shares the messages. Any text. A broker quotes them, or
       refuses them in `Broker.mistakes`.
+    - `declared_group`: the group that its subscriber names. It differs from `group` only if each subscription of a
+      template has a group of its own.
     - `source`: the broker's own source object, or None for a plain name.
     - `ordered_by`: the order that must hold over all processes of the group. None: there is no order.
     - `transactional`: its handlers run in transactions of this broker.
@@ -289,6 +291,7 @@ class Subscription:
         "batch",
         "begins_apart",
         "dead_letter",
+        "declared_group",
         "drain_timeout",
         "elsewhere",
         "group",
@@ -338,6 +341,7 @@ class Subscription:
     ) -> None:
         self.name = name
         self.group = group
+        self.declared_group = group
         self.source = source
         self.workers = workers
         self.ordered_by = ordered_by

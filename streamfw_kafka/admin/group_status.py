@@ -162,6 +162,16 @@ async def read_status(cluster: Cluster, names: Sequence[str] | None) -> list[Gro
     ]
 
 
+async def has_members_reading(cluster: Cluster, group: str, topic: str) -> bool:
+    """Return whether a consumer group has members that may read the topic."""
+    description = await cluster.describe_group(group)
+    if description.state in REBALANCE_STATES:  # only the commits tell which topics the members have read
+        partitions = list(await cluster.committed_with_text(group))
+    else:
+        partitions = [tp for member in description.members for tp in member.partitions]
+    return any(tp.topic == topic for tp in partitions)
+
+
 async def sees_all_groups(cluster: Cluster) -> bool:
     """Return whether this user is known to see the offsets of every group. Raises a `BrokerError`."""
     if await cluster.access.is_unrestricted():

@@ -46,7 +46,7 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.message import TOMBSTONE, Headers
 from streamfw.outcome import DeadLetter
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic
-from streamfw_kafka.admin.group_status import REBALANCE_STATES
+from streamfw_kafka.admin.group_status import has_members_reading
 from streamfw_kafka.admin.groups import partitions_of, resolve_position
 from streamfw_kafka.admin.mirrors import Mirror, mirrors_in_use, progress_of_commit, read_mirrors, write_mirrors
 from streamfw_kafka.admin.topic_id import NO_ID, fetch_topic_id
@@ -133,16 +133,12 @@ class TopicLog(ReadableLog):
     async def other_readers(self, group: str) -> str:
         """Describe the members of the consumer group with this name, if they may read the topic."""
         try:
-            description = await self._cluster.describe_group(group)
+            is_read = await has_members_reading(self._cluster, group, self.name)
         except BrokerRefused as error:
             if not isinstance(error.__cause__, GroupAuthorizationFailedError):
                 raise
             return ""  # `positions_of` reports it
-        if description.state in REBALANCE_STATES:  # only the commits tell which topics the members have read
-            partitions = list(await self._cluster.committed_with_text(group))
-        else:
-            partitions = [tp for member in description.members for tp in member.partitions]
-        if any(tp.topic == self.name for tp in partitions):
+        if is_read:
             return f"the members of the consumer group {group!r}"
         return ""
 

@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 
 from streamfw import App, Reject, Router, Template
 from streamfw.cli.commands import make_program
+from streamfw.errors import BrokerRefused
 from streamfw.testing.conformance._sockets import connected_sockets
 from streamfw.unit_of_work import after_commit
 from tests.helpers import eventually
@@ -178,6 +179,49 @@ async def test_leaving_a_log_repeats_no_message_that_has_passed_one_without_a_wo
         await app.publish(f"{cell.site.name}.a", "last", key=2)
         await eventually(lambda: "last" in begun)
     assert begun == ["first", "passing", "b", "c", "passed", "last"]
+
+
+def with_an_ordinary_subscriber(shop):
+    """Return the shop's app as it was before the template: with a subscriber of the tenant acme."""
+
+    async def ship(number: int) -> None:
+        await shop.ship(number, "acme")
+
+    router = Router()
+    router.subscriber(shop.name("acme"), **shop.options)(ship)
+    return shop.new_app(router)
+
+
+@cells(SERVERS.replace("-key", "-none"), among=PLAIN)
+async def test_a_template_goes_on_where_an_ordinary_subscriber_has_stopped(cell):
+    shop = Shop(cell)
+    shop.app = with_an_ordinary_subscriber(shop)
+    async with shop.app.running():
+        await shop.send("acme", range(8))
+        await eventually(lambda: len(shop.effects["acme"]) == 8)
+
+    shop.app = shop.new_app()
+    async with shop.app.running():
+        await shop.send("acme", range(8, 16))
+        async with shop.subscribe("acme"):
+            await eventually(lambda: set(shop.effects["acme"]) == set(range(16)))
+    assert sorted(shop.effects["acme"]) == list(range(16))
+
+
+@cells("kafka_plain-none", among=["kafka_plain-none"])
+async def test_a_template_with_its_own_group_is_refused_beside_the_ordinary_subscriber(cell):
+    shop = Shop(cell)
+    async with shop.app.running():
+        async with with_an_ordinary_subscriber(shop).running():
+            await shop.send("acme", range(4))
+            await eventually(lambda: len(shop.effects["acme"]) == 4)
+            with pytest.raises(BrokerRefused, match="would handle the same messages.*Stop them first"):
+                await shop.subscribe("acme")
+
+        async with shop.subscribe("acme"):
+            await shop.send("acme", range(4, 8))
+            await eventually(lambda: set(shop.effects["acme"]) == set(range(8)))
+    assert sorted(shop.effects["acme"]) == list(range(8))
 
 
 @cells(f"memory-key {SERVERS}", among=PLAIN)

@@ -32,7 +32,8 @@ class SubscriptionDraft:
         source = declaration.source
         if isinstance(source, StoreBackedSource):  # it needs a store, so give it the app's brokers
             source = source.for_app(services.brokers, app.connection, declaration.broker, services.store.name)
-        group = declaration.group if declaration.group is not None else app.settings.name
+        declared_group = declaration.group if declaration.group is not None else app.settings.name
+        group = declared_group
         if (
             declaration.template
             and declaration.letters_of is None
@@ -60,6 +61,7 @@ class SubscriptionDraft:
             app_name=app.settings.name if app.settings.has_name else None,
             drain_timeout=app.settings.drain_timeout,
         )
+        self.subscription.declared_group = declared_group
         self.subscription.tracked = _is_tracked(declaration, services)
         self.set_transaction(declaration, transaction)
         self.set_limits(declaration, None)
