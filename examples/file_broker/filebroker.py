@@ -163,8 +163,8 @@ class FileBroker(Broker):
             Exemption(("free process",), "a process keeps the messages that it has fetched, even if others are idle"),
             Exemption(
                 ("poison message",),
-                "a suspect runs alone only within its subscriber, so it can become a dead letter for the crashes "
-                "that a message of another subscriber causes",
+                "a possible poison message runs alone only within its subscriber, so it can become a dead letter for "
+                "the crashes that a message of another subscriber causes",
             ),
         ]
 
@@ -471,7 +471,7 @@ class FileSource(Source):
                     if delivery.ticket in self._out:
                         self._end(delivery.ticket, outcome)
                 except FileNotFoundError:
-                    lost.append(LeaseLost(delivery, "it went back to the others"))
+                    lost.append(LeaseLost(delivery, "it was returned to the queue"))
             if settlements and not self._closed:
                 self._connection.sync(self._mine)
                 self._connection.sync(self._ready)

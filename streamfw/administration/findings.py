@@ -189,9 +189,10 @@ def _describe_backlog(queue: Depth) -> str:
 def why_behind(queue: Depth, diagnosis: Diagnosis) -> str:
     """Return why the messages of a queue wait, in whole sentences. Only an app or a process knows of a limit."""
     if diagnosis.too_few_workers:
+        options = "workers= and the database's pool_size" if diagnosis.pool_is_full else "workers="
         return (
             f"All its workers wait in their handlers, with workers={diagnosis.too_few_workers} in each process. Raise "
-            "workers= to handle more messages at once, unless the handlers wait for the same lock."
+            f"{options} to handle more messages at once, unless the handlers wait for the same lock."
         )
     limit = f"Its subscriber has a limit: {queue.limit}."
     advice = "Raise it, if the messages must begin sooner."

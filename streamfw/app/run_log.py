@@ -77,7 +77,7 @@ def describe_outcomes(counters: PumpCounters) -> str:
     """Return the numbers of each outcome, in words."""
     return (
         f"{counters.acked} acknowledged, {counters.retried} failed and tried again, {counters.dead} dead letters, "
-        f"{counters.dropped} dropped, {counters.released} given back"
+        f"{counters.dropped} dropped, {counters.released} released"
     )
 
 

@@ -19,10 +19,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 import msgspec
 from msgspec.structs import asdict, replace
 
-from streamfw.broker import Health
+from streamfw.broker import Health, Subscription
 from streamfw.component import Component
 from streamfw.config.command_urls import resume_command, with_broker
-from streamfw.engine.assembly.built_app import Built, BuiltSubscriber
+from streamfw.engine.assembly.built_app import Built, BuiltSubscriber, subscriptions_at
 from streamfw.engine.health.owner_health import owner_health
 from streamfw.engine.runtime.pump import Pump
 from streamfw.engine.runtime.pump_plan import PumpCounters
@@ -164,6 +164,15 @@ def _can_use_more_workers(subscriber: BuiltSubscriber, built: Built) -> bool:
     return not (subscriber.internal or subscriber.declaration.schedule or _waits_for_child(subscriber, built))
 
 
+def _is_pool_full(subscriber: BuiltSubscriber, built: Built) -> bool:
+    """Return whether the database of the subscriber's transactions would refuse one more transactional worker."""
+    database = subscriber.transaction.database
+    if database is None:
+        return False
+    one_more = Subscription("one more worker", workers=1, transactional=True, elsewhere=True)
+    return any(built.brokers[database].mistakes_of_all([*subscriptions_at(database, built.fixed()), one_more]))
+
+
 def _waits_for_child(subscriber: BuiltSubscriber, built: Built) -> bool:
     return built.offload.waits_for_child(subscriber.pump.readings.workers())
 
@@ -254,6 +263,8 @@ def _subscriber_snapshot(subscriber: BuiltSubscriber, built: Built, run: AppRun 
     diagnosis = replace(diagnosis, reason=with_program_name(with_broker(diagnosis.reason, broker)))
     if diagnosis.too_few_workers and not _can_use_more_workers(subscriber, built):
         diagnosis = replace(diagnosis, too_few_workers=0)
+    if diagnosis.too_few_workers:
+        diagnosis = replace(diagnosis, pool_is_full=_is_pool_full(subscriber, built))
     if subscriber.paused_everywhere and diagnosis.ok:  # its last handlers run
         diagnosis = _group_paused_diagnosis(subscriber, built)
     counters = PumpCounters.sum((subscriber.earlier, pump.counters))  # `earlier`: its pumps before a pause

@@ -70,9 +70,10 @@ def _has_inherited_headers(name: str, origin: str, headers: Headers) -> bool:
 @lru_cache(maxsize=1000)
 def _warn_once_of_inherited_headers(pattern: str, name: str) -> None:
     text = (
-        "the pattern %r reads messages in %r that have the headers of a dead letter. If a handler parks letters there, "
-        "they loop: each one is handled again, fails, and becomes a new letter. To end the loop, publish letter.body "
-        "itself, or park them in a queue that the pattern does not match. If they are new events, all is well"
+        "the pattern %r reads messages in %r that have the headers of a dead letter. If a handler parks dead letters "
+        "there, they loop: each one is handled again, fails, and becomes a new dead letter. To end the loop, publish "
+        "only their bodies, or park them in a queue that the pattern does not match. If they are new events, all is "
+        "well"
     )
     log.warning(text, pattern, name)
 

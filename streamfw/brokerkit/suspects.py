@@ -249,7 +249,8 @@ class Isolator[DeliveryT: Delivery]:
         """
         # Step 1: stop the other handlers. That runs in a task, so that `interrupted` can cancel it.
         stopping_others = self._tasks.call(
-            "isolating a suspect", self._stop_other_handlers(suspects, wait_for_long_runners=recovered >= SURVIVED)
+            "isolating a possible poison message",
+            self._stop_other_handlers(suspects, wait_for_long_runners=recovered >= SURVIVED),
         )
         try:
             try:
@@ -278,7 +279,9 @@ class Isolator[DeliveryT: Delivery]:
         # Step 3: keep the others stopped until the suspects have ended or survived.
         text = "messages %s of %r may have killed their process: they are handled apart from all others"
         self._log.warning(text, _format_message_ids(suspects), self._subscription)
-        self.watch = self._tasks.spawn("watching a suspect", self._watch_suspects(suspects, recovered, is_alone))
+        self.watch = self._tasks.spawn(
+            "watching a possible poison message", self._watch_suspects(suspects, recovered, is_alone)
+        )
         return True
 
     def _deliveries_beyond_attempts(self, suspect: DeliveryT) -> int:
@@ -347,7 +350,7 @@ class Isolator[DeliveryT: Delivery]:
                 return
             except BrokerError as error:
                 if not failures:
-                    self._log.warning("a suspect stays alone: %s", error)
+                    self._log.warning("a possible poison message still runs alone: %s", error)
                 await asyncio.sleep(backoff(failures))
 
     def end(self) -> None:

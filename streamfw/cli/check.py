@@ -91,14 +91,16 @@ def _subscriber_row(subscriber: BuiltSubscriber) -> tuple[str, ...]:
 def _describe_transaction(plan: TransactionPlan) -> str:
     """Return the cell "transactional".
 
-    It is "no", or "yes" if the commit also acknowledges the message. Otherwise it names the database of the
-    transaction, and how duplicates are recognised.
+    It is "no", or "yes" if the commit also acknowledges the message. Otherwise it also names the database of the
+    transaction, and says whether an inbox skips duplicates.
     """
     if plan.database is None:
         return "no"
     if plan.settles:  # the transaction is in the subscriber's own broker
         return "yes"
-    return f"{plan.database}, {plan.deduplication or 'no inbox'}"
+    if plan.deduplication == "inbox":
+        return f"yes, in {plan.database!r}, skipping duplicates"
+    return f"yes, in {plan.database!r}"
 
 
 @reporting

@@ -365,7 +365,7 @@ def errors(
         for error_group in group_by_error(letters)
     ]
     if needs_table([dict(zip(columns, row, strict=True)) for row in rows], json, scope.describe_empty(result)):
-        output = table(*columns, right=("letters",))
+        output = table("count", *columns[1:], right=("count",))
         for count, error, *other_columns in rows:
             output.add_row(number(count), cell(error.replace("\n", "; ")), *map(cell, other_columns))
         console().print(output)

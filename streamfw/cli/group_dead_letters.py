@@ -100,6 +100,6 @@ class _GroupDeadLetters(DeadLetters):
             group_names = ", ".join(sorted([self._group, *other_groups]))
             raise CommandError(
                 f"{len(shared_ids)} of these {len(ids)} ids are here for other groups as well, and this broker takes "
-                f"letters by their id alone; nothing was done. The first: {shared_ids[0]}, of {group_names}"
+                f"dead letters by their id alone; nothing was done. The first: {shared_ids[0]}, of {group_names}"
             )
         return ids

@@ -91,7 +91,7 @@ def _queue_row(reading: QueueReading) -> dict[str, str]:
     failed_rate = sum(subscriber.failed_rate or 0.0 for subscriber in reading.rated_subscribers)
     cells = {
         "queue": depth.name,
-        "group": f"{depth.group} (paused)" if depth.paused else depth.group or "(none yet)",
+        "group": _describe_group(depth),
         "waiting": number(depth.backlog),
         "scheduled or retrying": number(depth.scheduled_or_retrying),
         "running": number(depth.running),
@@ -113,6 +113,14 @@ def _queue_row(reading: QueueReading) -> dict[str, str]:
     elif depth.log is not None and depth.log.behind is not None:
         cells["waiting"] = f"{format_size(depth.log.behind)} of log"
     return cells
+
+
+def _describe_group(depth: Depth) -> str:
+    if depth.paused:
+        return f"{depth.group} (paused)"
+    if depth.group or depth.dead_letters:  # Dead letters need no group, so none is missing.
+        return depth.group
+    return "(no group)"
 
 
 def _format_rate(per_second: float) -> str:

@@ -88,27 +88,27 @@ class DeadLetters(ABC):
 
     @abstractmethod
     async def list(self, limit: int = 100) -> Sequence[Message]:
-        """Return the oldest `limit` letters, with error and origin in their headers. They stay where they are."""
+        """Return the oldest `limit` dead letters, with error and origin in their headers. They stay in place."""
 
     @abstractmethod
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
-        """Requeue these letters (None: all) where they came from. Only the group that failed gets them, with attempts
-        at zero. Return their number. Letters with the same message id are told apart.
+        """Requeue these dead letters (None: all) where they came from. Only the group that failed gets them, with
+        attempts at zero. Return their number. Dead letters with the same message id are told apart.
 
-        Raises `NotPutBack` if some letters cannot be returned to their group alone. The others were requeued.
+        Raises `NotPutBack` if some of them cannot be returned to their group alone. The others were requeued.
         """
 
     @abstractmethod
     async def purge(self, message_ids: Sequence[str] | None = None) -> int:
-        """Discard these letters (None: all). Return their number."""
+        """Discard these dead letters (None: all). Return their number."""
 
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message] | None:
-        """Return all letters with these ids, as `list` would, or None if the broker can only list. The ids are
+        """Return all dead letters with these ids, as `list` would, or None if the broker can only list. The ids are
         printable ASCII, and at most a few hundred."""
         return None
 
     async def _pages(self) -> AsyncGenerator[Sequence[Message]]:
-        """Yield all letters, at most `LETTERS_PER_PAGE` at a time, so that any number of them fits into memory.
+        """Yield all dead letters, at most `LETTERS_PER_PAGE` at a time, so that any number of them fits into memory.
 
         A broker that can only `list` has to read all of them at once.
         """
@@ -124,7 +124,7 @@ class DeadLetters(ABC):
             limit *= 10
 
     async def _oldest(self, limit: int, is_wanted: Callable[[Message], bool]) -> Sequence[Message]:
-        """Like `list`, for the wanted letters. A broker overrides this if its pages are not in the order of `list`."""
+        """Like `list`, for the wanted dead letters. A broker overrides this if its pages have another order."""
         wanted: builtins.list[Message] = []  # in this class, `list` is the method
         async with aclosing(self._pages()) as pages:
             async for page in pages:

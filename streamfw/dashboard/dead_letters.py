@@ -120,8 +120,8 @@ async def _read_all(dead_letters: DeadLetters) -> Sequence[Message]:
     letters = await read_dead_letters(dead_letters, lambda letters_so_far: False, max_count=MAX_LETTERS_READ + 1)
     if len(letters) > MAX_LETTERS_READ:
         raise CommandError(
-            f"there are more than {MAX_LETTERS_READ:,} letters, too many to check here: retry all, or use `streamfw "
-            "dlq`"
+            f"there are more than {MAX_LETTERS_READ:,} dead letters, too many to check here: retry all, or use "
+            "`streamfw dlq`"
         )
     return letters
 
@@ -169,7 +169,9 @@ async def requeue_or_purge(dead_letters: DeadLetters, shown_fingerprints: Sequen
     except NotPutBack as error:
         return ChangeResult(error.done, unmatched.total(), kept, str(error))
     missed = shown_by_id.total() - kept - done  # letters that the broker should have changed, and did not
-    refusal = f"The broker did not take {counted(missed, 'letter')}. See the remaining letters." if missed > 0 else ""
+    refusal = ""
+    if missed > 0:
+        refusal = f"The broker did not take {counted(missed, 'dead letter')}. See the remaining dead letters."
     purged_ids = set(ids) if purge and not refusal else set()
     return ChangeResult(
         done, unmatched.total(), kept, refusal, [letter for letter in letters if letter.message_id in purged_ids]

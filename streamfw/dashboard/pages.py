@@ -241,10 +241,10 @@ async def letter(site: Site, request: Request) -> Response:
         wanted_letter, has_more = await find_letter(source, id_key, is_wanted)
     if wanted_letter is None and has_more:
         raise HTTPException(
-            404, f"This letter is not among the oldest {MAX_LETTERS_READ:,}. Look with `streamfw dlq show --id`."
+            404, f"This dead letter is not among the oldest {MAX_LETTERS_READ:,}. Look with `streamfw dlq show --id`."
         )
     if wanted_letter is None:
-        raise HTTPException(404, "This letter is no longer there. It was retried or deleted.")
+        raise HTTPException(404, "This dead letter is no longer there. It was retried or deleted.")
     broker = site.broker(request.query_params)
     key = site.key(request.query_params)
     return site.page(

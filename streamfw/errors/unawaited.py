@@ -110,7 +110,7 @@ def check_final_value(result: object, handler: Callable[..., Any] | None = None)
     CHECKED_TYPES.add(result_type)
     if hasattr(result_type, "__await__") and not asyncio.isfuture(result):
         logger.warning(
-            "the handler returned a %s.%s, which can be awaited, and streamfw does not await it: if it stands for work "
+            "the handler returned a %s.%s, which can be awaited, and streamfw does not await it: if it is work "
             "that has not begun, write `return await ..` (logged once)",
             result_type.__module__,
             result_type.__qualname__,

@@ -107,7 +107,7 @@ async def requeue_jobs(store: Connection, letters: DeadLetters, records: Sequenc
         elif not own_letters:
             unchanged[key] = _NO_DEAD_LETTER
         elif len(own_letters) < len(letters_by_key[key]):  # brokers requeue by id
-            unchanged[key] = "a letter of another group has the same id: use `streamfw dlq requeue --group`"
+            unchanged[key] = "a dead letter of another group has the same id: use `streamfw dlq requeue --group`"
     chosen = [key for key in jobs if key not in unchanged]
     if not chosen:
         return unchanged
@@ -122,7 +122,7 @@ async def requeue_jobs(store: Connection, letters: DeadLetters, records: Sequenc
         refusal = str(error)
     if requeued < len(chosen):  # the broker does not report which
         unchanged |= dict.fromkeys(
-            chosen, f"the broker has retried only {requeued} of {len(chosen)} letters: {refusal}"
+            chosen, f"the broker has retried only {requeued} of {len(chosen)} dead letters: {refusal}"
         )
     return unchanged
 

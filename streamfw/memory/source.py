@@ -244,4 +244,4 @@ class MemorySource(Source):
 
 
 def _lease_lost(delivery: Delivery) -> LeaseLost:
-    return LeaseLost(delivery, "settled already, or given back when its source closed")
+    return LeaseLost(delivery, "settled already, or released when its source closed")

@@ -79,6 +79,7 @@ class Diagnosis(msgspec.Struct, frozen=True):
     - `in_transition`: the process starts or drains.
     - `slow`: the reason names a handler that has been running for long.
     - `too_few_workers`: the subscriber's ``workers=``, if more would handle a backlog sooner. Otherwise 0.
+    - `pool_is_full`: with `too_few_workers`, another worker would need a larger ``pool_size`` for its transactions.
     """
 
     state: State
@@ -90,6 +91,7 @@ class Diagnosis(msgspec.Struct, frozen=True):
     in_transition: bool = False
     slow: bool = False
     too_few_workers: int = 0
+    pool_is_full: bool = False
 
 
 def is_only_working(diagnosis: Diagnosis) -> bool:
@@ -244,7 +246,8 @@ def diagnose_group(
     # Step 4: more workers help only if every process that runs handlers needs them.
     counts = [process.too_few_workers for process in process_diagnoses if is_only_working(process)]
     too_few_workers = min(counts, default=0) if is_only_working(diagnosis) else 0
-    return msgspec.structs.replace(diagnosis, too_few_workers=too_few_workers)
+    pool_is_full = any(process.pool_is_full for process in process_diagnoses)
+    return msgspec.structs.replace(diagnosis, too_few_workers=too_few_workers, pool_is_full=pool_is_full)
 
 
 def _shows_no_reader(queue: QueueStatus, broker_diagnosis: Diagnosis) -> bool:

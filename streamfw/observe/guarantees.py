@@ -90,22 +90,22 @@ def _describe_attempts(capabilities: Capabilities, in_memory: bool, standing: St
         return "counted in this process, and after a crash also in the database"
     if capabilities.retry and not in_memory:
         return (
-            "counted in this process, and kept with a message that is given back for its delay: a crash forgets the "
-            "attempts made since then"
+            "counted in this process, and kept with a message that returns to the broker for its delay: a crash "
+            "forgets the attempts made since then"
         )
     return "counted in this process: a crash starts the count again"
 
 
 def _describe_retries(capabilities: Capabilities, is_ordered: bool) -> str:
-    given_back = "given back to the broker: any process of the group may do the next attempt"
+    returned = "returned to the broker: any process of the group may do the next attempt"
     kept = "kept in this process for their delay"
     if capabilities.at_most_once:
         return f"{kept}; a stop or a crash meanwhile ends them"
     if is_ordered and not capabilities.overtaking:
         return kept
     if capabilities.retry and capabilities.retry_after > 0:
-        return f"with a delay of {capabilities.retry_after:g} s or more, {given_back}; shorter ones are {kept}"
-    return given_back if capabilities.retry else kept
+        return f"with a delay of {capabilities.retry_after:g} s or more, {returned}; shorter ones are {kept}"
+    return returned if capabilities.retry else kept
 
 
 def _describe_delays(granularity: float | None) -> str:

@@ -191,7 +191,9 @@ def bind_state(built: Built, state: StateGiven) -> None:
                 value, mistake = find_state(tuple(state), state_type)
                 if mistake is not None:
                     name = getattr(state_type, "__name__", repr(state_type))
-                    mistake += f"; for a fake of another type, say which it stands for: state={{{name}: the fake}}"
+                    mistake += (
+                        f"; for a fake of another type, name the type that it replaces: state={{{name}: the fake}}"
+                    )
             if mistake is None:
                 handler.compiled.bind(parameter, value)
             else:

@@ -365,5 +365,5 @@ class _ProvidedUnit(MemoryTransaction):
         self.end()
         for delivery in self.deliveries:
             if delivery.lost:
-                raise LeaseLost(delivery, "given back when its source closed")
+                raise LeaseLost(delivery, "released when its source closed")
         self.should_commit = isinstance(outcome, Ack)

@@ -72,7 +72,7 @@ _MIN_SORTED: Final = 1000
 _POSITION_HEADERS: Final = (ORIGIN_PARTITION, ORIGIN_OFFSET)
 _PACKED_REASON: Final = (
     "the body is a whole batch of records, still packed, which no handler can read: publish its records again in "
-    "smaller batches, and purge the letter"
+    "smaller batches, and purge the dead letter"
 )
 Origin: TypeAlias = "tuple[str, str]"
 """The topic that a dead letter came from, and the group that failed."""
@@ -196,11 +196,12 @@ class KafkaDeadLetters(DeadLetters):
             await self._cluster.check_deletion(partitions)
         except BrokerRefused as error:
             if error.of_rights:
-                reason = f"this user may not remove letters from {self._name!r}; grant Delete on that topic"
+                reason = f"this user may not remove dead letters from {self._name!r}; grant Delete on that topic"
             elif isinstance(error.__cause__, PolicyViolationError):
                 reason = (
                     f"topic {self._name!r} has cleanup.policy=compact, and the server deletes no records from such a "
-                    "topic; publish tombstones with the keys of the letters instead, or add 'delete' to its policy"
+                    "topic; publish tombstones with the keys of the dead letters instead, or add 'delete' to its "
+                    "policy"
                 )
             else:
                 raise
@@ -231,8 +232,8 @@ class KafkaDeadLetters(DeadLetters):
             first_error = errors[0]
             error_type = BrokerUnavailable if isinstance(first_error, Unavailable | OutcomeUnknown) else BrokerRefused
             raise error_type(
-                f"Kafka: {len(errors)} of {len(messages)} letters of {self._name!r} could not be published, so none of "
-                f"these was taken away; the first: {first_error}"
+                f"Kafka: {len(errors)} of {len(messages)} dead letters of {self._name!r} could not be published, so "
+                f"none of these was taken away; the first: {first_error}"
             ) from first_error
 
     # -- requeueing
@@ -296,8 +297,8 @@ class KafkaDeadLetters(DeadLetters):
         if len(reasons) > 1:
             reasons = [f"\n  {number}.{reason}" for number, reason in enumerate(reasons, 1)]
         return NotPutBack(
-            f"Kafka: {requeued} of {requeued + sum(count for _, (count, _) in staying)} letters of {self._name!r} "
-            f"were retried. What stays:{''.join(reasons)}",
+            f"Kafka: {requeued} of {requeued + sum(count for _, (count, _) in staying)} dead letters of "
+            f"{self._name!r} were retried. What stays:{''.join(reasons)}",
             requeued,
         )
 
@@ -358,7 +359,7 @@ class KafkaDeadLetters(DeadLetters):
         is_compacted = await self._is_compacted(topic)  # True, False, or None if unknown
         if is_compacted and (other_groups or not sees_all):
             raise BrokerRefused(
-                f"{topic!r} is compacted, so a letter would replace the latest record of its key for "
+                f"{topic!r} is compacted, so a dead letter would replace the latest record of its key for "
                 f"{_format_names(other_groups) or 'groups that access rules may hide from this user'}: {workaround}"
             )
         # The label is the header `ONLY_FOR`. In a compacted topic the dead letter replaces its original, so it gets no
@@ -368,7 +369,7 @@ class KafkaDeadLetters(DeadLetters):
         if not sees_all:
             route.warnings.append(
                 f"access rules may hide other groups of {topic!r} from this user. Those that use another client handle "
-                f"requeued letters again. To have that checked, {GROUP_RIGHTS_HINT}; or {workaround}"
+                f"requeued messages again. To have that checked, {GROUP_RIGHTS_HINT}; or {workaround}"
             )
         if is_compacted is not False:  # compacted, or unknown
             await self._keep_outdated(route, originals, workaround, is_sure=bool(is_compacted))
@@ -379,7 +380,7 @@ class KafkaDeadLetters(DeadLetters):
         if group not in readers and await is_hidden(self._cluster, group):
             raise BrokerRefused(f"this user cannot see whether it reads {topic!r}: grant Describe on that group")
         if group not in readers:
-            raise BrokerRefused(f"it does not read {topic!r} any more: start its subscriber, or purge its letters")
+            raise BrokerRefused(f"it does not read {topic!r} any more: start its subscriber, or purge its dead letters")
         if unaware := [name for name, is_selective in readers.items() if name != group and not is_selective]:
             raise BrokerRefused(
                 f"what is retried in {topic!r} goes to {_format_names(unaware)} as well, because other programs and "
@@ -398,13 +399,13 @@ class KafkaDeadLetters(DeadLetters):
         route.kept_originals = await find_maybe_outdated(self._cluster, topic, originals)
         policy = "is compacted" if is_sure else "may be compacted (grant DescribeConfigs on it to check that)"
         route.kept_reason = (
-            f"{topic!r} {policy}, so a letter would replace the latest record of its key. It is not the latest, or "
-            f"more than {MAX_SEARCHED_OFFSETS:,} offsets old: {workaround}"
+            f"{topic!r} {policy}, so a dead letter would replace the latest record of its key. It is not the latest, "
+            f"or more than {MAX_SEARCHED_OFFSETS:,} offsets old: {workaround}"
         )
         if not is_sure and route.label is not None and len(route.kept_originals) < len(originals):
             route.warnings.append(
-                f"if {topic!r} is compacted, a requeued letter replaces its original, and other groups that have not "
-                "read the original miss its key. To have that checked, grant DescribeConfigs on the topic"
+                f"if {topic!r} is compacted, a requeued message replaces its original, and other groups that have "
+                "not read the original miss its key. To have that checked, grant DescribeConfigs on the topic"
             )
 
     async def _readers(self, topic: str) -> tuple[dict[str, bool], bool]:
@@ -434,7 +435,7 @@ class KafkaDeadLetters(DeadLetters):
 
     def _describe_workaround(self, topic: str, is_shared: bool) -> str:
         if is_shared:
-            return f"handle the letters with a subscriber of {self._name!r}"
+            return f"handle the dead letters with a subscriber of {self._name!r}"
         return (
             f"give the subscriber a retry topic, which only it reads: Topic({topic!r}, retry_topic=True), with "
             "overtaking=True where it has ordered_by="

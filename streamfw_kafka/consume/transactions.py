@@ -161,7 +161,7 @@ class TransactionalProducers:
             committed_before = partition.committed
             if not partition.is_still_owned(await self.committed_offset(source, partition), committed_before):
                 self.discard(partition.tp)
-                raise BrokerUnavailable(f"{partition!r}: somebody else has committed; it is not ours any more")
+                raise BrokerUnavailable(f"{partition!r}: another consumer has committed, and now owns the partition")
             partition.offset_in_doubt = UNKNOWN  # any earlier transaction has ended by now
         return producer
 

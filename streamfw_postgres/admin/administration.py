@@ -150,7 +150,7 @@ class PostgresAdministration(Administration, Retrying, Discarding):
         """See `Administration.dead_letters`."""
         if await self._logs.has_log(name):
             raise BrokerRefused(
-                f"Postgres: {name!r} is a log, whose letters cannot be removed: see them with `streamfw peek`, "
+                f"Postgres: {name!r} is a log, whose dead letters cannot be removed: see them with `streamfw peek`, "
                 "and move them with a subscriber or with StartMessageMoveTask of the SQS API"
             )
         return await self._queues.dead_letters(name)

@@ -385,7 +385,8 @@ class PostgresDeadLetters(DeadLetters):
             ]
         total = requeued + without_group.total() + refused.total()
         return NotPutBack(
-            f"Postgres: {requeued} of {total} letters of {self._name!r} were retried. {'. '.join(sentences)}", requeued
+            f"Postgres: {requeued} of {total} dead letters of {self._name!r} were retried. {'. '.join(sentences)}",
+            requeued,
         )
 
     async def purge(self, message_ids: Sequence[str] | None = None) -> int:

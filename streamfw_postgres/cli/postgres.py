@@ -272,7 +272,10 @@ def _show_queues(queues: list[dict[str, object]]) -> None:
     for column, first_value in zip(output.columns, queues[0].values(), strict=True):
         column.justify = "left" if isinstance(first_value, str | bool) else "right"
     for queue in queues:
-        output.add_row(*(cell(_format_field(column, value)) for column, value in queue.items()))
+        cells = {column: _format_field(column, value) for column, value in queue.items()}
+        if not cells["group"]:
+            cells["group"] = "-" if cells["queue"].endswith(".dead") else "(no group)"
+        output.add_row(*map(cell, cells.values()))
     console().print(output)
 
 
@@ -296,6 +299,4 @@ def _format_field(name: str, value: object) -> str:
         return f"{age(value)} ago" if name == "vacuumed" else age(value)
     if isinstance(value, int):
         return f"{value:,}"
-    if name == "group" and not value:
-        return "(none yet)"
     return str(value)

@@ -312,7 +312,8 @@ class QueueReader(TableReader[PostgresDelivery]):
         """Treat all in-flight rows as lost, because other processes have their keys now."""
         if not self._owns_keys:
             return  # only permits are lost, and the leases are still ours
-        log.warning("%r: other processes have its keys now; what is out is lost", self._source.subscription)
+        text = "%r: other processes have its keys now, and get the messages that this process had fetched"
+        log.warning(text, self._source.subscription)
         self._source.lose_all_rows()
 
     def leave_share(self, seconds: float) -> None:

@@ -203,7 +203,7 @@ class OpenClaims:
         If the connection was lost, the commit may have succeeded. Then the unfinished rows have `lease`, so it is
         recorded as in doubt, and those rows are released later.
         """
-        log.warning("%r: a claim could not be ended: %s", self._source, error)
+        log.warning("%r: a claim could not be ended: %s", self._source.subscription, error)
         if not error.transient:
             self.committer.refusal = error
         if lease is not None and self._messages.classify_error(error) == "cut":
@@ -250,7 +250,7 @@ class OpenClaims:
             self._source.outcomes.late_successes.add({row_id: claim.versions[row_id] for row_id in claim.acked_ids})
         if claim.not_acked:
             text = "%r: the retries and dead letters of %d messages were lost with their connection"
-            log.warning(text, self._source, len(claim.not_acked))
+            log.warning(text, self._source.subscription, len(claim.not_acked))
         if self.journal is not None:
             self.journal.cut_tokens.add(claim.journal_token)  # counts as a delivery, but not as a crash
         self.mark_ended(claim)

@@ -63,7 +63,7 @@ def reject_frame(channel: int, tag: int, requeue: bool) -> bytes:
 
 def _check_tag(tag: int) -> int:
     if tag < 1:
-        raise ValueError(f"delivery tag {tag}: 0 would settle everything that is out")
+        raise ValueError(f"delivery tag {tag}: 0 would settle all unacknowledged messages")
     return tag
 
 

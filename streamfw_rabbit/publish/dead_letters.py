@@ -22,7 +22,7 @@ from .routing import publish_error
 
 _UNROUTABLE_REMEDY: Final = (
     "Bind a queue to it for one of these keys, or state the key that the queue's dead letters have: "
-    "RabbitQueue(.., arguments={'x-dead-letter-routing-key': '..'}). Or name the queue of the letters as dead_letter="
+    "RabbitQueue(.., arguments={'x-dead-letter-routing-key': '..'}). Or name their queue as dead_letter="
 )
 
 

@@ -226,7 +226,7 @@ class GroupMembership:
         """
         start = 0 if self._stream.offset == "first" else await self.resolve_start(self._stream.offset, connection)
         if recreated_reason:
-            text = "%s: it was deleted and made anew (%s); the group begins it at offset %d"
+            text = "%s: it was deleted and recreated (%s); the group begins it at offset %d"
             log.warning(text, self._plan.where, recreated_reason, start)
         return start
 
@@ -286,11 +286,11 @@ class GroupMembership:
         """End the `ReadSession`, because another process has taken the bookmark, or it was deleted with the stream."""
         reading = self.reading
         self.reading = None
-        reason = "it was deleted and made anew" if self._was_recreated else "another process has taken over"
+        reason = "it was deleted and recreated" if self._was_recreated else "another process has taken over"
         self._was_recreated = False
         if reading is not None:
             self._was_ousted = True
-            log.warning("%s: %s; what is out is lost", self._plan.where, reason)
+            log.warning("%s: %s; this process no longer owns its fetched messages", self._plan.where, reason)
             self._end_reading(reading)
 
     def _end_reading(self, reading: ReadSession) -> None:

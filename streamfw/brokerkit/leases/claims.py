@@ -158,7 +158,9 @@ class Claims[Row: LeasedDelivery]:
             claimed = await self._claim_and_sort(limit, max_bytes)
         rows = [*claimed.deliveries, *claimed.suspects]
         if rows and time.monotonic() >= rows[0].claim.until:  # the lease has expired already
-            text = "%r: a claim took longer than its lease of %g s: its %d messages are given back, none was begun"
+            text = (
+                "%r: a claim took longer than its lease of %g s: its %d messages are released, no handler had started"
+            )
             self._table.log.warning(text, self._name, self._lease, len(rows))
             await self.release_or_abandon(rows)
             return Claimed([])
@@ -256,7 +258,7 @@ class Claims[Row: LeasedDelivery]:
     async def _recover_in_doubt_claim(self, claim: Claim) -> bool:
         """Release the rows of a claim whose reply was lost, and log it. Return whether there were any."""
         if count := await self._statements.release_unseen(claim):
-            text = "%r: the answer to a claim was lost: its %d messages are given back, none was begun"
+            text = "%r: the answer to a claim was lost: its %d messages are released, no handler had started"
             self._table.log.warning(text, self._name, count)
             self._on_released()
         return bool(count)

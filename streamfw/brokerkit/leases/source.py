@@ -700,8 +700,9 @@ class TableSource[Row: LeasedDelivery](Source):
                 await self._attempt_writer.close()
                 await self._release_all()
         except (BrokerError, TimeoutError) as error:
-            text = "%r: what is out could not be given back, its leases end by themselves: %s"
-            self._table.log.warning(text, self, str(error) or f"no answer within {CLOSE_TIMEOUT_SECONDS:g} s")
+            text = "%r: the fetched messages could not be released, so they wait until their leases expire: %s"
+            reason = str(error) or f"no answer within {CLOSE_TIMEOUT_SECONDS:g} s"
+            self._table.log.warning(text, self.subscription, reason)
         # Shielded from cancellation. After a stall, the pump's deadline has passed too, and no longer limits this step,
         # so it has its own timeout.
         finally:
@@ -716,7 +717,9 @@ class TableSource[Row: LeasedDelivery](Source):
             async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
                 await self._disconnect()
         except TimeoutError:
-            self._table.log.warning("%r: disconnecting had no answer within %g s", self, CLOSE_TIMEOUT_SECONDS)
+            self._table.log.warning(
+                "%r: disconnecting had no answer within %g s", self.subscription, CLOSE_TIMEOUT_SECONDS
+            )
         finally:
             await supervisor_of(self).close(CLOSE_TIMEOUT_SECONDS)
 

@@ -237,7 +237,7 @@ class SqlDeadLetters(DeadLetters):
         if problems := [
             f"{count} stay, because {reason}" for (_, reason), count in counts.items() if reason is not None
         ]:
-            summary = f"{requeued} of {counts.total()} letters of {self._name!r} were retried"
+            summary = f"{requeued} of {counts.total()} dead letters of {self._name!r} were retried"
             raise NotPutBack(". ".join([summary, *problems[:10]]), requeued)
         return requeued
 

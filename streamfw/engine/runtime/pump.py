@@ -250,7 +250,7 @@ class Pump:
         if self.queue.quota_user is not None:
             self.queue.quota_user.close()
         if self.plan.limiter is not None:
-            await self._run_drain_step("giving its rate back", self.plan.limiter.close(), GRACE_SECONDS)
+            await self._run_drain_step("releasing its share of a limit", self.plan.limiter.close(), GRACE_SECONDS)
         if self._crash_guard is not None:  # before the source lets other processes have the messages
             await self._run_drain_step("recording its clean end", self._crash_guard.close(), GRACE_SECONDS)
         if not self.has_stuck_threads:

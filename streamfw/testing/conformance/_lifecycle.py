@@ -123,7 +123,7 @@ class LifecycleConformance(ConformanceKit):
             await first.stop()
             taken_by_second = await second.take_all(self.quiet)
             await second.acknowledge(taken_by_second)
-            assert not set(ids(taken_by_first)) & set(ids(taken_by_second)), "what is out stays ours after stop"
+            assert not set(ids(taken_by_first)) & set(ids(taken_by_second)), "a stop keeps the fetched messages"
             await first.acknowledge(taken_by_first)
             await first.close()
             remaining = await second.take(40 - len(taken_by_first) - len(taken_by_second))

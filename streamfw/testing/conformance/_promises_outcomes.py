@@ -120,7 +120,7 @@ class OutcomePromises(PromiseKit):
                 pytest.skip(f"the broker refuses a requeue: {error}")
             return cell.has_handled([old])
 
-        await cell.judge_soon("requeue renews", "the requeued letter is handled", requeue_and_check)
+        await cell.judge_soon("requeue renews", "the requeued dead letter is handled", requeue_and_check)
 
     @Check("requests")
     async def test_a_request_gets_its_own_reply(self, cell: Cell) -> None:

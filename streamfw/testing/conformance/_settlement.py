@@ -323,7 +323,7 @@ class SettlementConformance(ConformanceKit):
             )
             requeued = await failed.take(3)
             assert sorted(ids(requeued)) == sorted([sent_ids[0], *sent_ids[2:]])
-            assert [delivery.attempt for delivery in requeued] == [1, 1, 1], "their attempts begin anew"
+            assert [delivery.attempt for delivery in requeued] == [1, 1, 1], "their attempts start again"
             assert {delivery.headers.pairs for delivery in requeued} == {(("tenant", b"acme"),)}
             await failed.acknowledge(requeued)
             await other.expect_nothing(self.quiet)

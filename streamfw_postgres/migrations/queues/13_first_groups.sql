@@ -90,7 +90,7 @@ begin
   if not found then
     update {schema}.consumer c set grp = '', owner_token = 0, owner_until = '-infinity' where c.id = old.id;
   elsif heir.grp = '' then
-    raise exception 'the next group of % would get the messages of its entry (none yet), which may have been handled. '
+    raise exception 'the next group of % would get the messages of its entry (no group), which may have been handled. '
       'Remove that entry first, with `streamfw forget % --group ''''`', quote_literal(queue_), quote_literal(queue_)
       using errcode = '22023';
   else

@@ -93,7 +93,7 @@ async def test_a_subscriber_gets_the_letter_that_a_shared_group_cannot_requeue(k
         await app.publish(topic, 1)
         await eventually(lambda: read(kafka, f"{topic}.dead"))
     async with App(mend, name=group, broker=kafka.url).running() as app:
-        with pytest.raises(NotPutBack, match="handle the letters with a subscriber"):
+        with pytest.raises(NotPutBack, match="handle the dead letters with a subscriber"):
             await (await app.connection().dead_letters(f"{topic}.dead")).requeue()
         assert await letters.get() == (1, group)
 

@@ -119,7 +119,7 @@ async def test_a_source_that_cannot_give_back_says_why(file, monkeypatch, caplog
         with file.connect() as other:
             other.execute("begin immediate")
             await source.close()
-    assert "its leases end by themselves: no answer within 0.01 s" in caplog.text
+    assert "until their leases expire: no answer within 0.01 s" in caplog.text
 
 
 @pytest.mark.parametrize(

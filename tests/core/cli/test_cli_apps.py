@@ -240,7 +240,7 @@ def test_check_says_what_is_guaranteed(run: Run, module: str, monkeypatch: pytes
     text = run("check", f"{module}:app", "--all")[1]
     of_ordered, of_unordered = text.split("Guarantees on memory:// for ")[1:]
     assert of_ordered.startswith("ship\n") and ["retries", "kept in this process for their delay"] in rows(of_ordered)
-    assert of_unordered.startswith("bill\n") and "given back to the broker" in of_unordered
+    assert of_unordered.startswith("bill\n") and "returned to the broker" in of_unordered
     assert "messages are in memory and die with it" in text
     assert "over all processes of a group, by key" in text
     assert "16,777,216 bytes" in text
@@ -419,6 +419,7 @@ def test_a_move_with_a_store(
     cells, changes = rows(text), text.partition("What would change")[2].partition("Subscribers of")[0]
     assert code == 0
     assert ["mail", "mails", "yes"] in cells and ["pay", "paid", "yes"] in cells
+    assert ["pay", "paid", "yes, in 'db', skipping duplicates"] in [row[:2] + row[5:6] for row in cells]
     assert ["delay=", "by the broker", "by the store", f"{module}.py:6"] in cells
     assert [words for words in (*said, "in the store 'db', with an inbox") if words not in changes] == []
     assert "lost: " not in changes
@@ -538,10 +539,10 @@ def test_guarantees_follow_the_capabilities() -> None:
     assert "a crash starts the count again" in words[0]["attempts"]
     assert "does not start the count again" in words[1]["attempts"]
     assert "kept in this process" in words[0]["retries"]
-    assert "given back" in words[1]["retries"]
-    assert words[4]["retries"].startswith("with a delay of 300 s or more, given back to the broker: any process")
+    assert "returned to the broker" in words[1]["retries"]
+    assert words[4]["retries"].startswith("with a delay of 300 s or more, returned to the broker: any process")
     assert "; shorter ones are kept in this process" in words[4]["retries"]
-    assert "kept with a message that is given back for its delay" in words[4]["attempts"]
+    assert "kept with a message that returns to the broker for its delay" in words[4]["attempts"]
     assert dict(guarantees(_KINDS[4], in_memory=True))["attempts"] == words[0]["attempts"]
     assert words[0]["order"] == "none over the processes of a group"
     assert "by key or partition" in words[2]["order"]

@@ -67,7 +67,8 @@ def test_status_shows_what_waits_and_for_whom(run: Run, shop: str) -> None:
     assert (code, error) == (0, "")
     rows = [line.split()[:4] for line in out.splitlines()]
     assert ["orders", "shop", "2", "0"] in rows
-    assert ["orders.dead", "(none", "yet)", "1"] in rows
+    assert ["orders.dead", "1", "0", "0"] in rows
+    assert ["ordres", "(no", "group)", "1"] in rows
     assert "No group reads ordres. 1 message waiting" in out
     assert f"Is orders meant? `streamfw purge ordres --broker {redact(shop)}` deletes" in out
     assert run("purge", "ordres", "--broker", shop, "--yes")[0] == 0

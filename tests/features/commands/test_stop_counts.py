@@ -37,7 +37,7 @@ async def test_the_counts_are_those_of_the_stop(local_url, caplog, source):
     (stop,) = [record for record in caplog.records if "has stopped" in record.getMessage()]
     assert stop.getMessage() == (
         "shop has stopped. During the stop: 1 acknowledged, 0 failed and tried again, 0 dead letters, 0 dropped, "
-        "3 given back"
+        "3 released"
     )
     assert (stop.acked, stop.released) == (1, 3)
     if not local_url.startswith("memory"):

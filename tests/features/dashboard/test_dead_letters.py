@@ -22,7 +22,7 @@ async def test_errors_of_one_type_and_place_are_one_group_with_a_traceback(app, 
     await fail(app, "!tea", "!coffee", "!milk", "!jam", "!jam", "no stock")
     group = "5 ValueError !tea !coffee !milk and 1 more At tests/features/dashboard/kit.py:"
     page = await visitor.sees("/letters?name=orders.dead", group, "1 ValueError no stock", "raise ValueError(order)")
-    only = await visitor.sees(links_of(page, "Only these")[1], "1 of 6 letters")
+    only = await visitor.sees(links_of(page, "Only these")[1], "1 of 6 dead letters")
     await visitor.sees(
         links_of(only, "[0-9a-f]{8}")[0], "place tests/features/dashboard/kit.py:", "raise ValueError(order)"
     )
@@ -37,7 +37,7 @@ async def test_one_group_is_requeued(app, visitor):
     assert "2 dead letters retried" in text_of(await visitor.submit(page, "requeue"))
     await eventually(lambda: app.handled == ["no stock", "no stock"])
     assert [one.body for one in await letters_of(app)] == [b'"no card"']
-    assert "No longer there: 2 letters" in text_of(await visitor.submit(page, "requeue"))
+    assert "No longer there: 2 dead letters" in text_of(await visitor.submit(page, "requeue"))
 
 
 async def test_letters_that_came_after_the_confirmation_stay(app, visitor):
@@ -48,7 +48,7 @@ async def test_letters_that_came_after_the_confirmation_stay(app, visitor):
     for name in "bc":
         await fail(app, "no stock", message_id=name)
     told = text_of(await visitor.submit(page, "purge"))
-    assert "1 dead letter deleted" in told and "Not changed: 1 letter" in told
+    assert "1 dead letter deleted" in told and "Not changed: 1 dead letter" in told
     assert await ids_of(app) == ["b", "b", "c"]
 
 
@@ -56,7 +56,7 @@ async def test_the_confirmation_shows_letters_with_the_same_id(app, visitor):
     await fail(app, "no stock", "no card", message_id="a")
     await visitor.sign_in()
     page = await visitor.confirmation("Delete")
-    assert all(words in text_of(page) for words in ("Delete 2", "1 other letter", "no stock", "no card"))
+    assert all(words in text_of(page) for words in ("Delete 2", "1 other dead letter", "no stock", "no card"))
     await visitor.submit(page, "purge")
     assert await ids_of(app) == []
 
@@ -93,15 +93,15 @@ async def test_letters_without_a_place_that_differ_in_quoted_values_are_one_grou
 async def test_letters_are_paged_searched_and_all_requeued(app, visitor):
     await bury(app, 1020)
     await visitor.sign_in()
-    first = await visitor.sees("/letters?name=orders.dead", "1,020 letters", "Page 1 of 21", "id-49 ")
+    first = await visitor.sees("/letters?name=orders.dead", "1,020 dead letters", "Page 1 of 21", "id-49 ")
     assert "id-50 " not in text_of(first)
     last = await visitor.sees(links_of(first, "Last")[0], "Page 21 of 21", "id-1019")
     await visitor.sees(links_of(last, "id-1019")[0], '"tea 1019"')
     for page in ("0", "-1", "x", "²", "9" * 5000):
         await visitor.sees(f"/letters?name=orders.dead&page={page}", " of 21")
-    await visitor.sees("/letters?name=orders.dead&q=coffee", "No letter matches")
+    await visitor.sees("/letters?name=orders.dead&q=coffee", "No dead letter matches")
     for wanted in ("ID-1017", "k1017", "tea+1017"):
-        found = await visitor.sees(f"/letters?name=orders.dead&q={wanted}", "1 of 1,020 letters", "id-1017")
+        found = await visitor.sees(f"/letters?name=orders.dead&q={wanted}", "1 of 1,020 dead letters", "id-1017")
     purged = await visitor.submit(await visitor.get(links_of(found, "Delete 1")[0]), "purge")
     assert "1 dead letter deleted" in text_of(purged)
     requeued = await visitor.submit(await visitor.confirmation("Retry"), "requeue")
@@ -114,7 +114,7 @@ async def test_more_letters_than_a_page_reads_can_be_requeued_but_not_purged(app
     monkeypatch.setattr(dead_letters, "MAX_LETTERS_READ", 2)
     await bury(app, 3)
     await visitor.sign_in()
-    page = await visitor.sees("/letters?name=orders.dead", "the oldest 2 letters", "There are more")
+    page = await visitor.sees("/letters?name=orders.dead", "the oldest 2 dead letters", "There are more")
     confirmation = await visitor.get(links_of(page, "Retry all")[0])
     assert (await visitor.post("/purge", data=form_of(confirmation, "requeue")[1])).status_code == 503
     assert "3 dead letters retried" in text_of(await visitor.submit(confirmation, "requeue"))
@@ -135,7 +135,7 @@ async def test_letters_of_another_app_are_named_and_a_partial_requeue_is_told(tm
         app.failing.clear()
         await visitor.sign_in()
         page = await visitor.confirmation("Retry")
-        assert "1 letter of groups that this app does not have: billing." in text_of(page)
+        assert "1 dead letter of groups that this app does not have: billing." in text_of(page)
         told = text_of(await visitor.submit(page, "requeue"))
         assert "1 dead letter retried" in told and "group 'billing' of 'orders' does not exist" in told
         assert "1 dead letters of 'orders.dead'" in caplog.text

@@ -42,4 +42,4 @@ async def test_the_reading_stops_with_the_last_wanted_letter(wanted, found, limi
 async def test_a_retry_sees_a_much_later_letter_of_another_group_with_the_same_id():
     there = Listed([*(letter(str(number)) for number in range(1001)), letter("0", "billing")])
     left = await requeue_jobs(None, there, [JobRecord("0", "orders", "dead", 0, "shop")])
-    assert "a letter of another group has the same id" in left["0"]
+    assert "a dead letter of another group has the same id" in left["0"]

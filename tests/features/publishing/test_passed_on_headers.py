@@ -74,7 +74,7 @@ def test_a_pattern_warns_once_about_what_may_be_a_moved_letter(end, warnings, ca
     headers = Headers({ORIGIN: f"{prefix}.placed", "streamfw-letter-to": "failed"})
     for _ in range(2):
         assert Topic("all", pattern=".+").route(f"{prefix}.{end}")(None, headers)
-    assert caplog.text.count("To end the loop, publish letter.body itself") == warnings
+    assert caplog.text.count("To end the loop, publish only their bodies") == warnings
 
 
 async def test_a_letter_that_went_back_unchanged_is_no_letter_when_it_is_forwarded():

@@ -343,7 +343,7 @@ def surplus(case, ledger, rows):
     """Return those of the rows, counted by table, that have no reason to stay."""
     allowed = Counter(message=len(ledger.of("dead")) if case.on_postgres else 0)
     # A stop waits only briefly for a busy server, and warns. The row expires, and the next member removes it.
-    allowed["member"] = sum("its leases end by themselves" in line.text for line in ledger.of("log"))
+    allowed["member"] = sum("until their leases expire" in line.text for line in ledger.of("log"))
     # After a kill, or a stop beside a busy server, the report of a process stays for a while and shows it as silent.
     allowed["process"] = len(ledger.of("starting"))
     if case.publisher in ("unique", "replace"):  # jobs/unique-messages.md: a key's row stays until the next sweep

@@ -57,4 +57,4 @@ def test_a_subscriber_is_told_its_own_exceptions(name):
     assert {promise for promise in PROMISES if told[promise] != PROMISES[promise]} == exceptions_of(
         *subscription_of(plan)
     ).keys()
-    assert name.endswith("-none") or "given back" not in told["retries"]
+    assert name.endswith("-none") or "returned to the broker" not in told["retries"]

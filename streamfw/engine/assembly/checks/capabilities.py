@@ -73,7 +73,8 @@ def unsupported_options(
 def _long_delay_mistakes(declaration: Declaration, max_delay: float) -> list[str]:
     """Return a mistake for each retry that would wait in the process for more than the broker's `max_delay` seconds."""
     reason = (
-        f"retries are waited for in this process here, and what is out for more than {max_delay:g} s may be taken back"
+        "on this broker a retry waits in its process, and the broker may redeliver a message that stays unacknowledged "
+        f"for more than {max_delay:g} s"
     )
     mistakes = [
         f"on_error: Retry(after={rule.after:g}): {reason}"

@@ -66,8 +66,8 @@ class Neighbours:
                 yield (
                     f"it gets the dead letters of all groups that read {other.name!r}, not only those of "
                     f"{other.where}, and most brokers then remove them from `dlq list`. To collect all of them on "
-                    f"purpose, write group={exact_text(group_of(declaration))!r}, which keeps its waiting letters and "
-                    f"its position. To act only on the failures of {other.handler_name}, give that subscriber "
+                    f"purpose, write group={exact_text(group_of(declaration))!r}, which keeps its waiting messages "
+                    f"and its position. To act only on the failures of {other.handler_name}, give that subscriber "
                     "on_dead_letter="
                 )
                 return

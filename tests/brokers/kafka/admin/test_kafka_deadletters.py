@@ -228,7 +228,7 @@ async def test_what_cannot_be_published_again_is_not_taken_away(kafka: Kafka, on
     await kafka.create_topic(f"{name}.dead", 1)
     ids = await bury(on, name, b"small", random.randbytes(1500))
     letters = await on.dead_letters(f"{name}.dead")
-    said = r"1 of 2 letters of .* could not be published, so none .* larger than max\.message\.bytes=1000"
+    said = r"1 of 2 dead letters of .* could not be published, so none .* larger than max\.message\.bytes=1000"
     with pytest.raises(BrokerRefused, match=said):
         await letters.requeue()
     assert [m.message_id for m in await letters.list()] == ids
@@ -319,7 +319,7 @@ async def test_other_programs_do_not_get_it(kafka: Kafka, on: KafkaConnection) -
     ids = await bury(on, name, b"1", group=group)
     letters = await on.dead_letters(f"{name}.dead")
     said = (
-        f"0 of 1 letters of '{name}.dead' were retried. What stays: 1 of group '{group}': .* goes to '{other}' as "
+        f"0 of 1 dead letters of '{name}.dead' were retried. What stays: 1 of group '{group}': .* goes to '{other}' as "
         f"well, .*`streamfw kafka forget --group {other} --topic {name}`, or .*, retry_topic=True\\), with overtaking"
     )
     with pytest.raises(NotPutBack, match=said):
@@ -353,7 +353,7 @@ async def test_those_that_can_be_put_back_are(kafka: Kafka, on: KafkaConnection)
             await letters.requeue()
     assert caught.value.done == 3
     text = str(caught.value)
-    assert f"3 of 5 letters of '{name}.dead' were retried. What stays:\n  1. 1 of group '" in text
+    assert f"3 of 5 dead letters of '{name}.dead' were retried. What stays:\n  1. 1 of group '" in text
     assert f"1 of group '{other}': what is retried in '{name}' goes to '{group}' as well" in text
     assert f"1 of group 'shop': topic '{gone}' does not exist" in text
     assert len(await read(kafka, retry)) == 3 and first and last

@@ -167,7 +167,7 @@ async def test_with_an_unknown_policy_no_later_record_is_replaced(guarded: Guard
             await (await on.dead_letters(f"{name}.dead")).requeue()
     assert await values(guarded, name) == [b"1", b"2", b"3", b"2"]
     assert await values(guarded, f"{name}.dead") == [b"1"]
-    assert f"if '{name}' is compacted, a requeued letter replaces its original" in caplog.text
+    assert f"if '{name}' is compacted, a requeued message replaces its original" in caplog.text
 
 
 async def test_with_all_rights_and_one_group_no_later_record_is_replaced(guarded: Guarded, root, user: User) -> None:

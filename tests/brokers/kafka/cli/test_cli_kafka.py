@@ -328,7 +328,7 @@ async def test_dead_letters_of_groups_that_share_a_topic(kafka: Kafka, run: Run)
 
     code, out, error = await dlq("requeue", dead, "--id", "a")
     assert (code, out) == (1, "")
-    assert f"1 of 2 letters of '{dead}' were retried. What stays: 1 of group '{two}': " in error
+    assert f"1 of 2 dead letters of '{dead}' were retried. What stays: 1 of group '{two}': " in error
     assert f"streamfw kafka forget --group {one} --topic {name}" in error
     assert (await dlq("requeue", dead, "--group", one, "--id", "b")) == (0, "1 retried.\n", "")
     code, out, _ = await dlq("list", dead, "--group", two)

@@ -159,7 +159,7 @@ async def test_a_batch_beyond_the_limit_becomes_one_dead_letter(kafka: Kafka, la
                 letter.value for letter in letters
             ]
             dead_letters = await connection.dead_letters(f"{name}.dead")
-            with pytest.raises(NotPutBack, match=r"0 of 4 letters .* still packed"):
+            with pytest.raises(NotPutBack, match=r"0 of 4 dead letters .* still packed"):
                 await dead_letters.requeue()
             assert await dead_letters.purge() == 4
 

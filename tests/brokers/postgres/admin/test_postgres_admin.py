@@ -90,7 +90,7 @@ async def test_letters_of_a_group_that_is_gone_stay_and_are_named(on: Kit) -> No
     await on.open("q.dead", "two")
     await on.sql.execute("select streamfw.remove_group('q', 'gone')")
     letters = await Administration.of(on.connection).dead_letters("q.dead")
-    with pytest.raises(NotPutBack, match=r"1 of 4 letters .* 2 of group 'gone' of 'q'") as caught:
+    with pytest.raises(NotPutBack, match=r"1 of 4 dead letters .* 2 of group 'gone' of 'q'") as caught:
         await letters.requeue()
     assert caught.value.done == 1
     groups = await on.sql.fetch("select grp from streamfw.consumer where queue = 'q' order by grp")

@@ -153,8 +153,9 @@ def test_status(run: Run) -> None:
     assert code == 0
     rows = [[cell.strip() for cell in line.split("  ") if cell.strip()] for line in out.splitlines()]
     (orders,) = [row for row in rows if row[:1] == ["orders"]]
-    assert orders[1:5] == ["(none yet)", "3", "1", "0"]
+    assert orders[1:5] == ["(no group)", "3", "1", "0"]
     assert orders[-3:] == ["1", "no", "no"]
+    assert ["orders.dead", "-"] in [row[:2] for row in rows]
     assert ["version", str(QUEUES.migrations[-1].version)] in rows
     code, out, _ = run("postgres", "status", "--json")
     queues = {queue["queue"]: queue for queue in json.loads(out)["queues"]}

@@ -280,7 +280,7 @@ async def test_what_cannot_begin_in_time_is_given_back_once(
         await eventually(lambda: len(begun) == 2)
         await other.left(name, 16)
         await other.left(name, 18)
-        assert [r.message for r in caplog.records if "given back" in r.message] != []
+        assert [r.message for r in caplog.records if "returned to the queue" in r.message] != []
         go_on.set()
         await eventually(lambda: len(begun) == 20)
     assert begun == list(range(20)), "in order, and each once"

@@ -642,7 +642,7 @@ async def test_a_stream_that_was_not_there_any_more_is_read_from_its_beginning(
         await one.acknowledge(taken)
         await one.flush()
         assert on.stored() == 30
-    assert "made anew (it was not there any more); the group begins it at offset 0" in caplog.text
+    assert "deleted and recreated (it was not there any more); the group begins it at offset 0" in caplog.text
 
 
 async def made_anew(on: Desk, one: Member, count: int) -> None:
@@ -723,7 +723,7 @@ async def test_a_stream_that_was_made_anew_while_the_group_was_away(
             await on.cut()
             await publish(on, 1, 10)
             assert offsets(await one.take(1)) == [10]
-        assert "made anew" not in caplog.text
+        assert "deleted and recreated" not in caplog.text
         async with reader(on) as one:
             await one.acknowledge(await one.take(3))
         async with raw(rabbit) as other:
@@ -750,7 +750,7 @@ async def test_what_was_deleted_while_the_group_was_away_is_new_to_it(
         assert on.stored() == 0
         await on.fill(3, first=100)
         assert offsets(await one.take(3)) == [0, 1, 2]
-    assert "made anew (it was not there any more); the group begins it at offset 0" in caplog.text
+    assert "deleted and recreated (it was not there any more); the group begins it at offset 0" in caplog.text
 
 
 async def test_the_next_process_knows_a_message_again(rabbit: Rabbit, caplog: pytest.LogCaptureFixture) -> None:
@@ -765,7 +765,7 @@ async def test_the_next_process_knows_a_message_again(rabbit: Rabbit, caplog: py
             (delivery,) = await one.take(1)
             assert (offsets([delivery]), delivery.timestamp) == ([place], 1_700_000_000.0 + place)
             await one.acknowledge([delivery])
-    assert "made anew" not in caplog.text
+    assert "deleted and recreated" not in caplog.text
 
 
 async def test_offsets_in_the_stream_itself_go_with_it(rabbit: Rabbit) -> None:
@@ -839,7 +839,7 @@ async def test_what_the_server_has_dropped_is_said_at_once(
     async with reader(on, stream=small) as one:
         (first,) = offsets(await one.take(1))
         await eventually(lambda: f"offsets 1 to {first - 1} are gone" in caplog.text)
-    assert "made anew" not in caplog.text
+    assert "deleted and recreated" not in caplog.text
 
 
 # ------------------------------------------------------------------ trouble

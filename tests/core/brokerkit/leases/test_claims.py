@@ -94,7 +94,7 @@ async def test_the_rows_of_a_claim_without_an_answer_are_given_back(then, caplog
     await asyncio.sleep(TERM / 2)
     assert set(table.column("attempts").values()) == {1 if then == "claims" else 0}
     assert len(table.sent["unseen"]) == 1
-    assert "its 2 messages are given back" in caplog.text
+    assert "its 2 messages are released" in caplog.text
     source.home.notify_available.assert_called_with("q")
 
 

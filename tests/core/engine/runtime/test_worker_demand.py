@@ -11,6 +11,7 @@ import pytest
 from streamfw import App, Batch, DeadLetter, Limit, subscriber
 from streamfw.administration.depths import Depth
 from streamfw.administration.findings import finding_of
+from streamfw.app import snapshot
 from streamfw.engine.runtime import worker_demand
 from streamfw.observe.diagnosis import Diagnosis, diagnose_group
 from streamfw.util import cpu_demand
@@ -155,3 +156,25 @@ def test_the_wait_for_a_core_counts_as_cpu_time(statistics, seconds, tmp_path, m
     monkeypatch.setattr(cpu_demand, "_SCHEDULER_STATISTICS", tmp_path / "schedstat")
     monkeypatch.setattr(cpu_demand, "time", SimpleNamespace(process_time=lambda: 1.0))
     assert cpu_demand.demanded_cpu_seconds() == seconds
+
+
+@pytest.mark.parametrize("scheme", ["postgres", "mysql"])
+@pytest.mark.parametrize(
+    ("transactional", "pool_size", "is_full"), [(True, 5, True), (True, 6, False), (False, 3, False)]
+)
+def test_the_pool_is_full_if_transactional_workers_take_all_of_it(scheme, transactional, pool_size, is_full):
+    built = App(
+        subscriber("orders", workers=2, transactional=transactional)(partial(wait)),
+        subscriber("bills", workers=3, transactional=True)(partial(wait)),
+        name="shop",
+        broker=f"{scheme}://user@127.0.0.1:1/shop?pool_size={pool_size}",
+    ).build()
+    assert snapshot._is_pool_full(built.subscribers[0], built) is is_full
+
+
+@in_virtual_time
+async def test_a_full_pool_is_named_beside_the_workers(monkeypatch):
+    assert "pool_size" not in "".join(await advice_over_time(wait))
+    monkeypatch.setattr(snapshot, "_is_pool_full", lambda subscriber, built: True)
+    for text in await advice_over_time(wait):
+        assert "Raise workers= and the database's pool_size to handle" in text
