@@ -264,8 +264,14 @@ Before you change the broker,
 [size limits](../reference/size-limits.md).
 
 {differences}
-The guarantees compare where a message can be [lost](../guarantees.md#lost-messages),
-[repeated](../guarantees.md#duplicates) or [out of order](../guarantees.md#order-by-key).
+Each broker's page has the [limits of its guarantees](../guarantees.md#limits-of-a-broker-or-feature).
+
+## Memory
+
+`memory://` keeps the [promises](../guarantees.md#promises-of-every-broker) of every broker, with these exceptions:
+
+<!-- exceptions -->
+<!-- /exceptions -->
 """
 _POSTGRES, _MYSQL, _SQLITE = "postgres://example/shop", "mysql://user@example/shop", "sqlite:///shop.db"
 _KAFKA, _RABBIT, _REDIS = "kafka://example", "amqp://example", "redis://example"
@@ -282,7 +288,7 @@ KINDS: dict[str, Broker] = {
     "Redis": RedisBroker(_REDIS),
     "NATS": NatsBroker("nats://example"),
 }
-# The forms that the table of exceptions names: a broker and a source object.
+# The forms that the tables of exceptions name: a broker and a source object.
 FORMS: dict[str, tuple[Broker, object]] = {
     "memory": (KINDS["memory"], None),
     "SQLite": (KINDS["SQLite"], None),
@@ -327,6 +333,20 @@ OPTIONS: dict[str, tuple[Broker, object, dict[str, Any]]] = {
 }
 # The form of classic queues needs a source object, and this exception comes from the source object.
 PLACES_INSTEAD = {("groups", "RabbitMQ, classic queues"): "`RabbitQueue`"}
+# The page that lists the exceptions of each form or option, by the beginning of its name.
+PAGES_OF_EXCEPTIONS = {
+    "brokers/features.md": ("memory",),
+    "brokers/postgres.md": ("Postgres",),
+    "brokers/mysql.md": ("MySQL",),
+    "brokers/kafka.md": ("Kafka", 'ordered_by="partition"'),
+    "brokers/rabbitmq.md": ("Rabbit",),
+    "brokers/redis.md": ("Redis",),
+    "brokers/nats.md": ("NATS", "NatsConsumer"),
+    "brokers/shared-reader.md": ("Shared",),
+    "changes/subscribing.md": ("Wal",),
+    "databases/own-tables.md": ("own tables",),
+    "handlers/rate-and-concurrency-limits.md": ("a `Limit`",),
+}
 # The rows that depend on the contracts which a broker offers.
 STORE_CONTRACTS = (Transactions, SqlStore, MarkStore, RelayStore, TrackedStore, ScheduleStore, RateStore)
 
@@ -430,8 +450,8 @@ def places_of(forms: Mapping[str, str]) -> list[str]:
     return list(dict.fromkeys(places))
 
 
-def exception_rows() -> Iterator[list[str]]:
-    """A row for each exception that a form or an option has, in the order of the promises."""
+def places_by_exception() -> dict[Exemption, list[str]]:
+    """The forms and options that have each exception, in the order of the promises."""
     places = {one: places_of(forms) for one, forms in forms_by_exception().items()}
     of_options: dict[Exemption, list[str]] = {}
     for name, (broker, source, options) in OPTIONS.items():
@@ -439,9 +459,29 @@ def exception_rows() -> Iterator[list[str]]:
             if one not in places:
                 of_options.setdefault(one, []).append(name)
     places |= of_options
-    for one in sorted(places, key=lambda one: list(PROMISES).index(one.promises[0])):
-        where = [PLACES_INSTEAD.get((one.promises[0], place), place) for place in places[one]]
-        yield ["; ".join(where), ", ".join(map(title_of, one.promises)), one.reason]
+    return {
+        one: [PLACES_INSTEAD.get((one.promises[0], place), place) for place in places[one]]
+        for one in sorted(places, key=lambda one: list(PROMISES).index(one.promises[0]))
+    }
+
+
+def page_of(place: str) -> str:
+    """The page that lists the exceptions of a form or an option."""
+    for page, beginnings in PAGES_OF_EXCEPTIONS.items():
+        if place.strip("`").startswith(beginnings):
+            return page
+    raise SystemExit(f"render_docs.py: add {place} to PAGES_OF_EXCEPTIONS")
+
+
+def exception_tables() -> dict[str, str]:
+    """The table of exceptions of each page."""
+    rows: dict[str, list[list[str]]] = {page: [] for page in PAGES_OF_EXCEPTIONS}
+    for one, places in places_by_exception().items():
+        for page in dict.fromkeys(map(page_of, places)):
+            where = "; ".join(place for place in places if page_of(place) == page)
+            rows[page].append([where, ", ".join(map(title_of, one.promises)), one.reason])
+    head = ["where", "does not keep", "instead"]
+    return {page: markdown_table(head, sorted(body, key=lambda row: row[0].strip("`"))) for page, body in rows.items()}
 
 
 def by_broker(column_of: Callable[[Broker], dict[str, str | bool]]) -> str:
@@ -477,18 +517,16 @@ def process_rows() -> list[list[str]]:
     return [["; ".join(where), words] for words, where in places.items()]
 
 
-def with_guarantees(page: str) -> str:
-    """Return the page on guarantees, with today's tables between its markers."""
-    by_place = sorted(exception_rows(), key=lambda row: row[0].strip("`").lower())
-    tables = {
-        "promises": markdown_table(["promise", "meaning"], [[title_of(name), says] for name, says in PROMISES.items()]),
-        "exceptions": markdown_table(["where", "promises", "instead"], by_place),
-    }
-    for name, table in tables.items():
-        start = page.index(f"<!-- {name} -->")
-        end = page.index(f"<!-- /{name} -->")
-        page = f"{page[:start]}<!-- {name} -->\n\n{table}\n{page[end:]}"
-    return page
+def with_table(page: str, marker: str, table: str) -> str:
+    """Return a page with this table between the comments `marker` and `/marker`."""
+    start = page.index(f"<!-- {marker} -->")
+    end = page.index(f"<!-- /{marker} -->")
+    return f"{page[:start]}<!-- {marker} -->\n\n{table}\n{page[end:]}"
+
+
+def guarantees_page() -> str:
+    promises = markdown_table(["promise", "meaning"], [[title_of(name), says] for name, says in PROMISES.items()])
+    return with_table((DOCS / "guarantees.md").read_text(), "promises", promises)
 
 
 def brokers_page() -> str:
@@ -573,8 +611,10 @@ def cli() -> str:
 def pages() -> Iterator[tuple[Path, str]]:
     """Each rendered page and its text."""
     yield DOCS / "reference/configuration.md", configuration()
-    yield DOCS / "brokers/features.md", brokers_page()
-    yield DOCS / "guarantees.md", with_guarantees((DOCS / "guarantees.md").read_text())
+    yield DOCS / "guarantees.md", guarantees_page()
+    for page, table in exception_tables().items():
+        text = brokers_page() if page == "brokers/features.md" else (DOCS / page).read_text()
+        yield DOCS / page, with_table(text, "exceptions", table)
     yield DOCS / "reference/cli.md", cli()
     results = DOCS / "project/reliability/results.json"
     yield DOCS / "project/reliability/README.md", reliability(json.loads(results.read_text()))

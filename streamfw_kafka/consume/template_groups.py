@@ -1,8 +1,8 @@
 """Lets a subscription of a template go on where an ordinary subscriber has stopped.
 
 Such a subscription has a consumer group of its own, such as ``shop.orders.acme``. If the group ``shop`` has read the
-topic before, the new group would read it again from its beginning. An inbox would not notice, because its marks are kept
-by group.
+topic before, the new group would read it again from its beginning. An inbox would not notice, because it keeps its
+marks by group.
 """
 
 from __future__ import annotations

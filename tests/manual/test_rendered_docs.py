@@ -97,3 +97,7 @@ def test_a_docstring_says_each_option_and_its_default(broker: type[Broker], sett
     kept = {field.name: field.default for field in msgspec.structs.fields(settings)}
     said = re.findall(r"^- `(\w+)` \((.+?)\): \S", inspect.getdoc(broker) or "", re.M)
     assert said == [(name, json.dumps(kept.get(name)).replace("null", "none")) for name in options]
+
+
+def test_the_guarantees_fit_on_a_page() -> None:
+    assert len((ROOT / "docs/guarantees.md").read_text().split()) <= 2000

@@ -280,12 +280,13 @@ def test_the_core_knows_no_back_end_by_its_scheme_or_its_classes():
 
 
 def test_the_manual_has_every_exception_that_a_package_declares():
-    page = (ROOT / "docs/guarantees.md").read_text()
+    pages = [path.read_text() for path in (ROOT / "docs").rglob("*.md")]
+    tables = "".join(page.partition("<!-- exceptions -->")[2] for page in pages)
     modules = [f"{path.parent.name}.exemptions" for path in ROOT.glob("streamfw_*/exemptions.py")]
     modules += ["streamfw.memory.broker", "streamfw.brokerkit.own_tables.guarantees"]
     declared = {one for name in modules for one in vars(import_module(name)).values() if isinstance(one, Exemption)}
     assert len(declared) > 20
-    assert [one for one in declared if one.reason not in page] == []
+    assert [one for one in declared if one.reason not in tables] == []
 
 
 def test_the_api_page_has_the_whole_contract():

@@ -54,7 +54,7 @@ def gets_every_copy(case, group):
 
 
 def original_may_be_lost(case, ledger, item):
-    """guarantees.md: the copy of a tracked message comes in no order if its original never reached the broker.
+    """tracked-messages.md: a copy comes in no order if its original never reached the broker.
 
     That needs a sender that was killed, or that lost its broker, while the original was on its way.
     """
@@ -297,7 +297,7 @@ def ends_late(case, ledger, item, run):
 
 
 def _behind_the_position(case, ledger, item, earlier, later):
-    """guarantees.md: the group stores one position, which cannot pass an older message that is unfinished."""
+    """rabbitmq.md, subscribing.md: the group stores one position, which cannot pass an older message that is unfinished."""
     committed, handled = ledger.by_item("committed"), ledger.by_item("handled", MAIN_GROUP)
     if earlier.group != MAIN_GROUP or item not in committed:
         return False
@@ -329,7 +329,7 @@ def _copies(case, ledger, item, group):
 
 
 def _beside_its_original(case, ledger, item, earlier, later):
-    """guarantees.md: without an order, nothing stops a tracked copy until its original has ended."""
+    """tracked-messages.md: without an order, nothing stops a copy until its original has ended."""
     if not is_resent(case) or case.order != "none" or case.inbox not in ("none", "done"):
         return False
     if (settles_in_its_transaction(case) or case.requires_inbox) and earlier.group != OTHER_GROUP:
@@ -339,7 +339,7 @@ def _beside_its_original(case, ledger, item, earlier, later):
 
 
 def _refused_by_a_full_queue(ledger, earlier):
-    """guarantees.md, "Duplicates": each try reaches the other groups, up to a limit."""
+    """outbox.md, "Order and duplicates": each try reaches the other groups, up to a limit."""
     spans = zip(ledger.of("away"), [*(one.place for one in ledger.of("recovered")), math.inf], strict=False)
     return any(away.text == "full" and away.place < earlier.place < end for away, end in spans)
 

@@ -161,7 +161,7 @@ def handlers_of_a_key_never_overlap(case, ledger):
 
 
 def _exactly_once(case):
-    """guarantees.md, "The outbox"."""
+    """outbox.md, "Order and duplicates"."""
     if case.inbox == "transactional" or case.requires_inbox:
         return True
     in_kafka = case.in_kafka and case.queue != "shared" and case.outbox == "none"

@@ -215,7 +215,7 @@ async def test_a_template_with_its_own_group_is_refused_beside_the_ordinary_subs
         async with with_an_ordinary_subscriber(shop).running():
             await shop.send("acme", range(4))
             await eventually(lambda: len(shop.effects["acme"]) == 4)
-            with pytest.raises(BrokerRefused, match="would handle the same messages.*Stop them first"):
+            with pytest.raises(BrokerRefused, match=r"would handle the same messages.*Stop them first"):
                 await shop.subscribe("acme")
 
         async with shop.subscribe("acme"):
