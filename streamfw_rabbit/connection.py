@@ -288,8 +288,8 @@ class RabbitConnection(Administration, Retrying, Discarding, Preflight, Connecti
 
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
         """See `Administration.peek`. Meanwhile no subscriber can get these messages. Before RabbitMQ 4.3, this counts
-        towards the queue's delivery limit. Raises `Unsupported` if messages wait in an ordered quorum queue whose
-        group runs."""
+        towards the queue's delivery limit, so it raises `BrokerRefused` if that could delete them. Raises `Unsupported`
+        if messages wait in an ordered quorum queue whose group runs."""
         queue = queue_name(subscription, self.settings)
         try:
             return await (await self.dead_letters(queue)).list(limit)  # `RabbitDeadLetters` can list any queue.

@@ -25,6 +25,7 @@ from streamfw.contracts.administration import PORTION, Portion, Removal
 from streamfw.message import Message
 from streamfw_rabbit.admin.browser import QueueBrowser, TakenMessage, message_of
 from streamfw_rabbit.admin.group_browser import reading, single_consumer_refusal
+from streamfw_rabbit.admin.look_guards import refuse_harmful_look
 from streamfw_rabbit.admin.queues import queue_name, status_of
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.message_headers import stored_route
@@ -93,6 +94,7 @@ class QueueRemoval:
         if must_read and self._consumer_count and "x-single-active-consumer" in self._plan.arguments:
             raise single_consumer_refusal(self._removal.step, self._queue)
         if self._removal.message_id is not None:
+            await refuse_harmful_look(self._supervisor, self._queue)
             delay_queues = [] if delay_ladder is None else await delay_ladder.existing_queues(self._supervisor)
             yield await self._discard_by_id([*retry_queues, *delay_queues])
         else:

@@ -54,6 +54,8 @@ class CloseReason(msgspec.Struct, frozen=True):
         )
 
 
+RESOURCE_LOCKED: Final = 405
+"""AMQP's reply code if a queue is reserved for another connection or consumer."""
 LIBRARY_ERRORS: Final = (driver.AMQPError, driver.ChannelInvalidStateError)
 """Errors of aiormq itself."""
 DRIVER_ERRORS: Final = (

@@ -20,7 +20,13 @@ from streamfw.message import NO_HEADERS, Headers, Message
 from streamfw_rabbit.amqp.channel import Properties, RawDelivery
 from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel
 from streamfw_rabbit.amqp.frame_reader import properties_of
-from streamfw_rabbit.amqp.message_headers import key_of, malformed_headers, server_dead_letter_headers, visible_headers
+from streamfw_rabbit.amqp.message_headers import (
+    is_back_from_waiting,
+    key_of,
+    malformed_headers,
+    server_dead_letter_headers,
+    visible_headers,
+)
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 
 if TYPE_CHECKING:
@@ -68,7 +74,8 @@ def message_of(name: str, taken: TakenMessage) -> Message:
     properties = taken.properties
     headers = visible_headers(properties)
     # If the server made this dead letter, add the origin and the error that its ``x-death`` header shows.
-    if server_headers := [pair for pair in server_dead_letter_headers(properties.headers) if pair[0] not in headers]:
+    server_headers = [pair for pair in server_dead_letter_headers(properties.headers) if pair[0] not in headers]
+    if server_headers and not is_back_from_waiting(properties.headers, name):
         headers = Headers.of((*headers.pairs, *server_headers))
     return Message(
         name=name,

@@ -113,50 +113,6 @@ class ConsumingBrowser(QueueBrowser):
         await super().requeue_remaining()
 
 
-class KeptQueueBrowser(ConsumingBrowser):
-    """Reads a queue in which streamfw stores dead letters. That is a quorum queue with a very high delivery limit, and
-    without a single active consumer."""
-
-    def __init__(self, channel: DeclaringChannel, queue: str, prefetch: int) -> None:
-        super().__init__(channel, queue, prefetch)
-        self._was_last_redelivered = False
-        self._received_count = 0
-        self._received_bytes = 0
-
-    def _on_deliveries(self, deliveries: list[RawDelivery]) -> None:
-        super()._on_deliveries(deliveries)
-        self._was_last_redelivered = deliveries[-1].redelivered
-        self._received_count += len(deliveries)
-        self._received_bytes += sum(len(delivery.body) for delivery in deliveries)
-
-    def _may_be_standby(self, consumer_count: int) -> bool:
-        return False
-
-    async def take_returned(self) -> None:
-        """Take the messages that earlier readers have returned, so that all go back in their old order.
-
-        A quorum queue puts returned messages behind those that were returned before. So a short look after a long one
-        would move the oldest messages back. That is accepted in a queue that is too large to read for each look.
-        """
-        if not self._channel.unacked:
-            return
-        await self._cancel_consumer()  # so that no message is on its way while they are counted
-        remaining = await self.count_waiting()
-        self._received.clear()
-        estimated_bytes = remaining * self._received_bytes / self._received_count
-        if remaining > _MAX_REORDERED_MESSAGES or estimated_bytes > _MAX_REORDERED_BYTES:
-            return
-        byte_limit = self._received_bytes + _MAX_REORDERED_BYTES
-        step = _FIRST_REORDER_STEP
-        while self._was_last_redelivered and remaining > 0 and self._received_bytes < byte_limit:
-            sizes = [len(delivery.body) for delivery in await self._receive(min(remaining, step))]
-            if not sizes:
-                return
-            remaining -= len(sizes)
-            fitting_count = (byte_limit - self._received_bytes) // max(1, *sizes)
-            step = max(1, min(4 * step, _MAX_REORDER_STEP, fitting_count))
-
-
 class ProbingBrowser(ConsumingBrowser):
     """Takes the first message with Basic.Get, and becomes a consumer only if that shows a quorum queue.
 
@@ -190,3 +146,53 @@ class ProbingBrowser(ConsumingBrowser):
         queue returns each message to its place."""
         if not self._is_classic:
             await super().requeue_remaining()
+
+
+class KeptQueueBrowser(ProbingBrowser):
+    """Reads a queue in which streamfw stores dead letters. That is a quorum queue with a very high delivery limit, and
+    without a single active consumer.
+
+    Only exchanges mark such a queue, and they may lie beside another client's ``auto_delete`` queue. So the queue is
+    probed, unless it has a consumer, which keeps it from being deleted.
+    """
+
+    def __init__(self, channel: DeclaringChannel, queue: str, prefetch: int, has_consumers: bool) -> None:
+        super().__init__(channel, queue, prefetch)
+        if has_consumers:
+            self._is_classic = False
+        self._was_last_redelivered = True  # until a consumer has got a message, which tells
+        self._received_count = 0
+        self._received_bytes = 0
+
+    def _on_deliveries(self, deliveries: list[RawDelivery]) -> None:
+        super()._on_deliveries(deliveries)
+        self._was_last_redelivered = deliveries[-1].redelivered
+        self._received_count += len(deliveries)
+        self._received_bytes += sum(len(delivery.body) for delivery in deliveries)
+
+    def _may_be_standby(self, consumer_count: int) -> bool:
+        return False
+
+    async def take_returned(self) -> None:
+        """Take the messages that earlier readers have returned, so that all go back in their old order.
+
+        A quorum queue puts returned messages behind those that were returned before. So a short look after a long one
+        would move the oldest messages back. That is accepted in a queue that is too large to read for each look.
+        """
+        if self._is_classic or not self._channel.unacked:
+            return
+        await self._cancel_consumer()  # so that no message is on its way while they are counted
+        remaining = await self.count_waiting()
+        self._received.clear()
+        estimated_bytes = remaining * self._received_bytes / max(1, self._received_count)
+        if remaining > _MAX_REORDERED_MESSAGES or estimated_bytes > _MAX_REORDERED_BYTES:
+            return
+        byte_limit = self._received_bytes + _MAX_REORDERED_BYTES
+        step = _FIRST_REORDER_STEP
+        while self._was_last_redelivered and remaining > 0 and self._received_bytes < byte_limit:
+            sizes = [len(delivery.body) for delivery in await self._receive(min(remaining, step))]
+            if not sizes:
+                return
+            remaining -= len(sizes)
+            fitting_count = (byte_limit - self._received_bytes) // max(1, *sizes)
+            step = max(1, min(4 * step, _MAX_REORDER_STEP, fitting_count))

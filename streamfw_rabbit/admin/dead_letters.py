@@ -7,7 +7,7 @@ a queue with the same name.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Final
 
 from streamfw.broker import DeadLetters
@@ -22,6 +22,7 @@ from streamfw_rabbit.topology.declarations import is_kept_name
 
 from .browser import MAX_ORDERED_SETTLEMENTS, QueueBrowser, TakenMessage, browse_queue, message_of
 from .consuming_browsers import KeptQueueBrowser, ProbingBrowser
+from .look_guards import as_only_reader, refuse_harmful_look
 from .requeue import Requeue
 
 _NOT_IMPLEMENTED: Final = 540  # AMQP's reply code; a stream answers Basic.Get with it
@@ -30,7 +31,7 @@ _NOT_IMPLEMENTED: Final = 540  # AMQP's reply code; a stream answers Basic.Get w
 class RabbitDeadLetters(DeadLetters):
     """The dead letters that are stored in the queue `name`, because no group subscribes to that name.
 
-    Every method raises `BrokerClosed` after the connection was closed.
+    Every method raises `BrokerClosed` after the connection was closed, and the errors of `look_guards`.
     """
 
     def __init__(
@@ -42,20 +43,27 @@ class RabbitDeadLetters(DeadLetters):
         self._is_closed = is_closed
 
     @asynccontextmanager
-    async def _browse(self, prefetch: int = LETTERS_PER_PAGE) -> AsyncIterator[QueueBrowser | None]:
+    async def _browse(
+        self, prefetch: int = LETTERS_PER_PAGE, takes_messages: bool = True
+    ) -> AsyncIterator[QueueBrowser | None]:
         if self._is_closed():
             raise BrokerClosed("the connection to RabbitMQ was closed")
+        if takes_messages:
+            await refuse_harmful_look(self._supervisor, self._name)
         is_kept = await self._is_kept()
 
         def choose(channel: DeclaringChannel, has_consumers: bool) -> QueueBrowser:
             if is_kept:  # its only consumers are those of `QueueKeepAlive`, and other browsers
-                return KeptQueueBrowser(channel, self._name, prefetch)
+                return KeptQueueBrowser(channel, self._name, prefetch, has_consumers)
             if has_consumers:
                 return QueueBrowser(channel, self._name)
             return ProbingBrowser(channel, self._name, prefetch)
 
         try:
-            async with browse_queue(self._supervisor, self._name, on_own_connection=True, choose=choose) as browser:
+            async with (
+                as_only_reader(self._supervisor, self._name) if is_kept else nullcontext(),
+                browse_queue(self._supervisor, self._name, on_own_connection=True, choose=choose) as browser,
+            ):
                 yield browser
                 if isinstance(browser, KeptQueueBrowser):
                     await browser.take_returned()
@@ -110,7 +118,7 @@ class RabbitDeadLetters(DeadLetters):
 
     async def purge(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.purge`."""
-        async with self._browse() as browser:
+        async with self._browse(takes_messages=message_ids is not None) as browser:
             if browser is None:
                 return 0
             if message_ids is None:

@@ -11,23 +11,20 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import Final
 
 from streamfw.errors import Unsupported
 from streamfw.message import Message
 from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.errors import ChannelGone
+from streamfw_rabbit.errors import RESOURCE_LOCKED, ChannelGone
 
 from .browser import QueueBrowser, browse_queue, message_of
 from .consuming_browsers import MAX_PREFETCH, ConsumingBrowser
 
-_RESOURCE_LOCKED: Final = 405  # AMQP's reply code
-
 
 def is_get_refused(error: ChannelGone) -> bool:
     """Return whether a queue has refused Basic.Get because of its single active consumer."""
-    return error.closed.code == _RESOURCE_LOCKED and "basic.get" in str(error)
+    return error.closed.code == RESOURCE_LOCKED and "basic.get" in str(error)
 
 
 def single_consumer_refusal(step: str, queue: str) -> Unsupported:

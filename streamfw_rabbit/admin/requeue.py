@@ -20,6 +20,7 @@ from streamfw.util.printable import one_line
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.message_headers import (
     DEAD_LETTER_ROUTE_HEADER,
+    key_of,
     latest_death,
     properties_for_copy,
     route_header_for_requeue,
@@ -146,6 +147,8 @@ class Requeue:
             if queue == headers.get(ORIGIN) and await self._belongs_to_other_group(queue):
                 continue
             if self._queue_exists.get(queue):
+                if self._is_key_pending(letter):
+                    await self._move_pending()
                 self._pending.append(_Move(letter, queue, properties))
                 return
             if queue not in self._queue_exists:
@@ -154,6 +157,11 @@ class Requeue:
                 self._queue_exists[queue] = await self._move_pending() > 0
                 if self._queue_exists[queue]:
                     return
+
+    def _is_key_pending(self, letter: TakenMessage) -> bool:
+        """Return whether a pending letter has the same key. A full queue could refuse that one, and accept this one."""
+        key = key_of(letter.properties.headers)
+        return key is not None and any(key_of(move.letter.properties.headers) == key for move in self._pending)
 
     async def _move_pending(self) -> int:
         moves = self._pending

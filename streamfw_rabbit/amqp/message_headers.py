@@ -334,6 +334,7 @@ def route_header_for_requeue(table: Mapping[str, FieldValue]) -> dict[str, Field
     return {ROUTE_HEADER: [exchange, keys[0]]} if isinstance(keys, list) and keys else {}
 
 
+_RUNG_NAME: Final = re.compile(r".+\.(retry|delay)\.\d+000")  # see `RetryLadder`
 _DELIVERY_LIMIT_REASON: Final = "delivery_limit"
 _TEXT_BY_REASON: Final = {
     _DELIVERY_LIMIT_REASON: "delivered it as often as its delivery limit allows, and nobody settled it",
@@ -341,6 +342,20 @@ _TEXT_BY_REASON: Final = {
     "maxlen": "was full",
     "rejected": "had it rejected by a consumer",
 }
+
+
+def is_back_from_waiting(table: Mapping[str, FieldValue], queue: str) -> bool:
+    """Return whether a message in `queue` has its ``x-death`` from a delay or a retry, and so is no dead letter.
+
+    It has come from one of our retry queues, or a consumer of this very queue has rejected it before.
+    """
+    latest = latest_death(table)
+    if latest is not None and latest[1] == "expired" and _RUNG_NAME.fullmatch(latest[0]):
+        return True
+    for death in _list_in(table, "x-death"):
+        if isinstance(death, dict) and death.get("queue") == queue and death.get("reason") == "rejected":
+            return True
+    return False
 
 
 def server_dead_letter_headers(table: Mapping[str, FieldValue]) -> list[tuple[str, bytes]]:

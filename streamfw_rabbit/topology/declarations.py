@@ -624,13 +624,18 @@ async def _require_dead_letter_place(declarer: Declarer, name: str, where: str) 
         await _require_queue(declarer, name, doing)
 
 
+def kept_exchange_of(name: str) -> str:
+    """Return the alternate exchange of a name."""
+    return f"{name}{_KEPT_SUFFIX}"
+
+
 async def is_kept_name(declarer: Declarer, name: str) -> bool:
     """Return whether streamfw stores the messages of this name in a queue of the same name. Raises a `BrokerError`.
 
     If not, a queue with that name belongs to another program. Both exchanges of `declare_kept_name` must exist, because
     0.10 has left the first one behind when the server refused the queue.
     """
-    kept_exchange = f"{name}{_KEPT_SUFFIX}"
+    kept_exchange = kept_exchange_of(name)
     if len(kept_exchange) > MAX_EXCHANGE_NAME_LENGTH:
         return False
     try:

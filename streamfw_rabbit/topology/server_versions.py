@@ -41,6 +41,13 @@ KEEPS_DISPLACED: Final[Version] = (4, 3)
 consumer becomes active, the queue stands still until it has another leader.
 """
 
+DEFAULT_DELIVERY_LIMIT: Final[Version] = (4, 0)
+"""The first version in which a quorum queue that is declared without a delivery limit has one of 20."""
+
+UNCOUNTED_RETURNS: Final[Version] = (4, 3)
+"""The first version in which a nack does not count towards the delivery limit. Before, every way of returning a message
+does."""
+
 GUARDED_LOOKUPS: Final[Version] = (4, 2, 6)
 """The first version in which a passive declaration needs a permission."""
 

@@ -6,15 +6,18 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from typing import Any
 
 import pytest
 from aiormq.abc import AbstractChannel, ChannelFrame, DeliveredMessage
 
-from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable, Unroutable
+from streamfw import discarding
+from streamfw.broker import Subscription
+from streamfw.errors import Blocked, BrokerClosed, BrokerRefused, BrokerUnavailable, Unroutable
 from streamfw.message import ERROR, ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, Outgoing
+from streamfw.observe.messages import is_dead_letter
 from streamfw_rabbit import Exchange, RabbitQueue, TopologyMismatch
 from streamfw_rabbit.admin.browser import QueueBrowser, TakenMessage, browse_queue
 from streamfw_rabbit.admin.consuming_browsers import KeptQueueBrowser
@@ -23,7 +26,17 @@ from streamfw_rabbit.amqp.channel import Properties, RawDelivery, Receipts
 from streamfw_rabbit.amqp.connection import WriteQueue
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.errors import NotFound
-from tests.brokers.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of
+from streamfw_rabbit.settings import HIGH_DELIVERY_LIMIT
+from tests.brokers.rabbit.rabbit_broker_kit import (
+    Raw,
+    connected,
+    member,
+    new_name,
+    outgoing,
+    send,
+    source_of,
+    version_of,
+)
 from tests.brokers.rabbit.rabbit_kit import rig
 from tests.helpers import eventually
 from tests.services.rabbit import Rabbit
@@ -308,7 +321,7 @@ async def test_letters_of_another_clients_queue_are_listed_in_pages(
 async def test_a_quorum_queue_of_another_client_is_read_in_order_at_one_delivery_a_look(
     connection: RabbitConnection, other: Raw, written: list[str]
 ) -> None:
-    dead = await other.declare(new_name(), delivery_limit=2)
+    dead = await other.declare(new_name(), delivery_limit=HIGH_DELIVERY_LIMIT)
     await send(connection, *(outgoing(dead, b"%d" % n) for n in range(700)))
     await other.left(dead, 700)
     letters = await connection.dead_letters(dead)
@@ -317,6 +330,125 @@ async def test_a_quorum_queue_of_another_client_is_read_in_order_at_one_delivery
         assert [int(message.body) for message in await letters.list(limit)] == list(range(limit))
         assert (written.count("get"), written.count("consume")) == (1, 1)
     await other.left(dead, 700)
+    channel = await other.channel()
+    counts = [(await channel.basic_get(dead, no_ack=True)).header.properties.headers or {} for _ in range(700)]
+    assert max(int(str(headers.get("x-delivery-count", 0))) for headers in counts) <= 2
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {},
+        {"dead_letter_exchange": "nowhere", "dead_letter_routing_key": "it's", "max_length": 9, "expires": 2**33},
+        {"single_active_consumer": True, "message_ttl": 3_600_000},
+    ],
+    ids=["alone", "with a dead letter exchange", "with a single active consumer"],
+)
+async def test_no_look_uses_up_the_delivery_limit_of_another_clients_queue(
+    connection: RabbitConnection, other: Raw, arguments: dict[str, Any]
+) -> None:
+    queue = await other.declare(new_name(), delivery_limit=1, **arguments)
+    await other.publish("", queue)
+    await other.left(queue, 1)
+    subscription = Subscription(queue, "shop", source=RabbitQueue(queue, declare="passive"))
+    letters = await connection.dead_letters(queue)
+    looks = [partial(connection.peek, subscription), partial(discarding.discard, connection, subscription, "unknown")]
+    if "single_active_consumer" not in arguments:
+        looks += [letters.list, letters.requeue, partial(letters.purge, ["unknown"])]
+    for look in looks * 2:
+        if version_of(connection) >= (4, 3):
+            await look()
+        else:
+            with pytest.raises(BrokerRefused, match=f"{queue}.*delivery limit of 1"):
+                await look()
+        await other.left(queue, 1)
+    assert await letters.purge() == 1  # that takes no message
+
+
+async def test_a_queue_with_a_low_limit_is_read_if_we_store_its_dead_letters(
+    connection: RabbitConnection, other: Raw
+) -> None:
+    async with kept(connection, other, 0) as dead:
+        queue = await other.declare(new_name(), delivery_limit=20, dead_letter_exchange=dead)
+        await other.publish("", queue)
+        await other.left(queue, 1)
+        assert len(await (await connection.dead_letters(queue)).list()) == 1
+
+
+async def test_a_requeue_waits_for_the_letters_that_a_look_holds(
+    connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue = await other.declare(new_name())
+    async with kept(connection, other, 0) as dead:
+        await send(connection, *(letter(dead, queue, "shop") for _ in range(3)))
+        await other.left(dead, 3)
+        letters = await connection.dead_letters(dead)
+        async with aclosing(letters._pages()) as look:
+            assert len(await anext(look)) == 3
+            with monkeypatch.context() as patch:
+                patch.setattr("streamfw_rabbit.admin.look_guards._READER_WAIT_SECONDS", 0)
+                with pytest.raises(BrokerUnavailable, match="another command or a dashboard"):
+                    await letters.requeue()
+            requeue = asyncio.create_task(letters.requeue())
+        assert await requeue == 3
+
+
+async def test_a_group_with_the_name_of_the_readers_lock_stops_no_look(
+    connection: RabbitConnection, other: Raw
+) -> None:
+    async with kept(connection, other, 0) as dead, member(connection, dead, "kept"):
+        assert await (await connection.dead_letters(dead)).list() == []
+
+
+async def test_no_letter_passes_a_refused_one_of_its_key(
+    connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The queue is full for the second letter, and has room again for the third."""
+    queue = new_name()
+    await (await other.channel()).queue_declare(queue, durable=True)
+    real_send = connection.publisher.send
+
+    async def refuse_second(exchange: str, key: str, message: Outgoing, properties: Properties) -> Any:
+        if message.body == b"1":
+            return Blocked("the queue is full", name=message.name, message_id=message.message_id)
+        return await real_send(exchange, key, message, properties)
+
+    async with kept(connection, other, 0) as dead:
+        await send(connection, *(letter(dead, queue, "shop", b"%d" % n, key="a") for n in range(4)))
+        await other.left(dead, 4)
+        letters = await connection.dead_letters(dead)
+        monkeypatch.setattr(type(connection.publisher), "send", staticmethod(refuse_second))
+        with pytest.raises(BrokerUnavailable, match="the queue is full"):
+            await letters.requeue()
+        assert [message.body for message in await letters.list()] == [b"1", b"2", b"3"]
+
+
+async def test_a_message_that_was_delayed_is_no_dead_letter(connection: RabbitConnection, other: Raw) -> None:
+    """Otherwise ``dlq purge`` would delete it from the queue of its group."""
+    name = new_name()
+    async with member(connection, name, dead_letter=f"{name}.dead"):
+        pass
+    assert await send(connection, outgoing(name, delay=1)) == [None]
+    await other.left(f"{name}.shop", 1)
+    [message] = await (await connection.dead_letters(f"{name}.shop")).list()
+    assert not is_dead_letter(message)
+
+
+async def test_a_message_that_has_returned_to_the_queue_that_rejected_it_is_no_dead_letter(
+    connection: RabbitConnection, other: Raw
+) -> None:
+    """That is how other clients retry."""
+    work = new_name()
+    wait = new_name()
+    channel = await other.channel()
+    for queue, target, more in ((work, wait, {}), (wait, work, {"x-message-ttl": 0})):
+        arguments: dict[str, Any] = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": target, **more}
+        await channel.queue_declare(queue, durable=True, arguments=arguments)
+    await other.publish("", work)
+    await channel.basic_reject((await channel.basic_get(work)).delivery_tag or 0, requeue=False)
+    await other.left(work, 1)
+    [message] = await (await connection.dead_letters(work)).list()
+    assert not is_dead_letter(message)
 
 
 async def test_a_consumer_reads_only_the_letters_that_are_asked_for(
@@ -345,6 +477,15 @@ async def test_looks_of_any_length_keep_the_order(
         assert [int(message.body) for message in await letters.list(2000)] == list(range(1200))
 
 
+async def test_looks_keep_the_order_while_no_app_runs(connection: RabbitConnection, rabbit: Rabbit, other: Raw) -> None:
+    """Then the queue has no consumer, and its first letter is taken with Basic.Get."""
+    async with connected(rabbit) as first, kept(first, other, 100) as dead:
+        pass
+    letters = await connection.dead_letters(dead)
+    for limit in (100, 1, 2, 70, 1, 100):
+        assert [int(message.body) for message in await letters.list(limit)] == list(range(limit))
+
+
 async def test_a_short_look_reads_few_of_the_large_letters_behind_a_small_one(
     connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -360,7 +501,7 @@ async def test_a_short_look_reads_few_of_the_large_letters_behind_a_small_one(
         assert sum(were_delivered) <= 21
 
 
-@pytest.mark.parametrize("left_by", ["a refused start", "an older release"])
+@pytest.mark.parametrize("left_by", ["a refused start", "an older release", "an older release, beside an exchange"])
 async def test_a_refused_declaration_does_not_make_another_clients_queue_ours(
     connection: RabbitConnection, other: Raw, left_by: str
 ) -> None:
@@ -377,6 +518,8 @@ async def test_a_refused_declaration_does_not_make_another_clients_queue_ours(
                 pass
     else:
         await channel.exchange_declare(f"{dead}.kept", exchange_type="fanout", durable=True)
+    if left_by.endswith("beside an exchange"):
+        await channel.exchange_declare(dead, exchange_type="fanout", durable=True)
     assert len(await (await connection.dead_letters(dead)).list()) == 1
     await other.left(dead, 1)
 
@@ -393,7 +536,7 @@ async def test_a_requeue_keeps_the_order_of_each_origin_and_of_those_that_stay(
     connection: RabbitConnection, other: Raw
 ) -> None:
     """The letters of `queue` find it at their first or at their second try."""
-    queue = await other.declare(f"{new_name()}.shop")
+    queue = await other.declare(f"{new_name()}.shop", delivery_limit=HIGH_DELIVERY_LIMIT)
     async with kept(connection, other, 0) as dead:
         origins = [(queue, "any"), (queue.removesuffix(".shop"), "shop"), ("nowhere", "shop")]
         await send(connection, *(letter(dead, *origins[n % 3], b"%d" % n) for n in range(900)))
@@ -409,7 +552,7 @@ async def test_a_requeue_keeps_the_order_of_each_origin_and_of_those_that_stay(
 async def test_an_interrupted_requeue_loses_nothing_and_repeats_little(
     connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch, by: str, most_repeated: int
 ) -> None:
-    queue = await other.declare(new_name())
+    queue = await other.declare(new_name(), delivery_limit=HIGH_DELIVERY_LIMIT)
     real_ack = QueueBrowser.ack
     batches: list[int] = []
 
