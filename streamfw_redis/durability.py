@@ -93,12 +93,14 @@ def _subscription_needs_storage(subscription: Subscription) -> bool:
     return not subscription.tracked and subscription.letters_of is None
 
 
-def _dead_letter_warnings(subscriptions: Sequence[Subscription], loss: str) -> list[str]:
-    """Return the warning that `Tracked`, which lets a subscriber pass, does not protect its dead letters."""
-    names = {subscription.name for subscription in subscriptions if subscription.tracked and subscription.dead_letter}
-    if not names:
-        return []
-    return [f"Tracked keeps no copy of the dead letters of {', '.join(map(repr, sorted(names)))}: {loss}"]
+def _names_with_untracked_letters(subscriptions: Sequence[Subscription]) -> list[str]:
+    """Return the tracked names that have dead letters. `Tracked` forgets a message when it becomes one."""
+    names = set()
+    for subscription in subscriptions:
+        is_stored_here = not subscription.elsewhere and not _is_fleeting(subscription.name)
+        if subscription.tracked and subscription.dead_letter and subscription.letters_of is None and is_stored_here:
+            names.add(subscription.name)
+    return sorted(names)
 
 
 def _message_needs_storage(message: Outgoing) -> bool:
@@ -136,12 +138,15 @@ class Durability:
         self._client.inspect_server = self._read_on_new_connection
         if self.loss is not None and any(map(_subscription_needs_storage, subscriptions)):
             raise BrokerRefused(self.loss)
+        if self.loss is not None and (names := _names_with_untracked_letters(subscriptions)):
+            raise BrokerRefused(
+                f"{self.loss}. Tracked keeps no copy of the dead letters of {', '.join(map(repr, names))}. If you do "
+                "not need them, give each subscriber dead_letter=None, and no on_dead_letter="
+            )
         channels = [subscription.name for subscription in subscriptions if isinstance(subscription.source, Channel)]
         self._channels.update(channels)
         if subscriptions and len(channels) == len(subscriptions):
             return []
-        if self.loss is not None:
-            return _dead_letter_warnings(subscriptions, self.loss) + _sync_warnings(settings)
         return _sync_warnings(settings)
 
     async def refusals(self, messages: Sequence[Outgoing], *, are_sent: bool = False) -> dict[int, PublishError]:

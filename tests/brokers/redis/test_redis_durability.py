@@ -126,12 +126,12 @@ async def test_a_template_is_refused_when_it_subscribes(own_redis, client):
             await app.subscribe(ship, tenant="acme")
 
 
-async def test_tracked_names_channels_and_broadcasts_pass(own_redis, client, tmp_path, caplog):
+async def test_tracked_names_channels_and_broadcasts_pass(own_redis, client, tmp_path):
     client.config_set(*NO_FILE, *EVICTION)
     brokers = {"default": own_redis.url, "db": f"sqlite:///{tmp_path}/shop.db"}
     handled = []
     readers = (
-        reader("orders", handled, middleware=[Tracked("db")]),
+        reader("orders", handled, middleware=[Tracked("db")], dead_letter=None),
         reader(Channel("prices"), handled),
         reader(Broadcast("news"), handled),
     )
@@ -142,13 +142,26 @@ async def test_tracked_names_channels_and_broadcasts_pass(own_redis, client, tmp
         await eventually(lambda: sorted(handled) == [0, 1, 2])
         with pytest.raises(Blocked):
             await publisher.publish("mails", 3)
-    assert caplog.text.count("Tracked keeps no copy of the dead letters of 'orders': ") == 1
 
     with pytest.raises(BrokerRefused, match="appendonly is off"):
         async with App(
             reader("mails", []), name="shop", brokers=brokers, middleware=[Tracked("db", ["orders"])]
         ).running():
             pass
+
+
+@pytest.mark.parametrize("source", ["orders", Channel("orders")], ids=["stream", "channel"])
+async def test_a_tracked_subscriber_with_dead_letters_is_refused(own_redis, client, tmp_path, source):
+    def shop(url):
+        brokers = {"default": url, "db": f"sqlite:///{tmp_path}/shop.db"}
+        return App(reader(source, [], middleware=[Tracked("db")]), name="shop", brokers=brokers)
+
+    client.config_set(*NO_FILE)
+    with pytest.raises(BrokerRefused, match=r"appendonly is off.*dead letters of 'orders'.*dead_letter=None"):
+        async with shop(own_redis.url).running():
+            pass
+    async with shop(f"{own_redis.url}?accept_data_loss=true").running():
+        pass
 
 
 async def test_a_refusal_needs_a_reading(own_redis, client):
