@@ -17,11 +17,16 @@ An ordered subscriber must handle the rows of a key in order. Its claim steps fr
 index scan). It takes a key if the key's first row is ready and none of its rows has a lease. The limit is divided among
 these keys. Of each key, the claim keeps the rows before the first row that it cannot have. If it can lock rows 1, 2 and
 4 of a key, it keeps 1 and 2.
+
+Two overlapping claims by lease can both get a key, if an earlier row of it is committed between their snapshots.
+Neither sees the other's lease. But after its commit, the claim that has missed the row sees it. So each such claim is
+followed by `overtaken_keys_sql`, and gives those keys back.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from itertools import count
 from typing import Final
 
@@ -76,6 +81,31 @@ class ClaimSql:
         self._lock_clause = _LOCK_CLAUSE.format(sql.alias)
         self.next_due_sql = table.due and self._build_next_due()  # None without a `due` column
         self.set_columns(columns)
+
+    @cached_property
+    def overtaken_keys_sql(self) -> str:
+        """The query for the keys that have a pending row before the first row that a claim has taken, with its id.
+
+        Its arrays have the ids of those first rows, their keys, and their values of the role `order`. They follow the
+        parameters of a claim, of which only the ids to skip are used.
+        """
+        sql = self._sql
+        ids = f"({', '.join(sql.ids)})"
+        is_before = f"{ids} < ({', '.join(sql.input_ids)})"
+        if "order" in sql.table.roles:
+            order = sql["order"]
+            claimed = f"streamfw_order::{sql.column('order').type}"
+            is_before = (
+                f"case when {order} is not distinct from {claimed} then {is_before} "
+                f"else {claimed} is null or {order} < {claimed} end"  # nulls are sorted last
+            )
+        first_rows = sql.input_rows(_placeholders_from(7 + len(sql.ids)), key_text="text", order="text")
+        key = f"lateral (select streamfw_key_text::{sql.column('key').type}) streamfw_k (streamfw_key)"
+        head = f"lateral ({self._rows_of_key(f'{sql.id}, {is_before}', '1')}) streamfw_h (streamfw_id, streamfw_before)"
+        return (
+            f"with {_TYPES} select streamfw_id, streamfw_key_text from {first_rows}, {key}, {head} "
+            "where streamfw_before"
+        )
 
     def set_columns(self, columns: Mapping[str, str]) -> None:
         """Set the columns of the body, and rebuild the statements that depend on them.
@@ -197,9 +227,14 @@ class ClaimSql:
         return self._lease_picked(f"with {_TYPES}, streamfw_p as materialized ({picked})", keyless)
 
     def claim_keys_by_lease(self) -> str:
-        """Return the ordered claim by lease."""
+        """Return the ordered claim by lease.
+
+        A further column has the role `order` as text, or null. It is read before the update, because a trigger may
+        change it.
+        """
         keys = f"{self._claimable_keys(self._lock_clause)} limit $1"
-        return self._lease_picked(f"with recursive {_TYPES}, {self._first_rows_of_keys(keys, self._lock_clause)}", True)
+        first_rows = self._first_rows_of_keys(keys, self._lock_clause)
+        return self._lease_picked(f"with recursive {_TYPES}, {first_rows}", True, ", streamfw_order")
 
     def candidates(self, by_key: bool | None) -> str:
         """Return the statement that reads the id and key of the rows that a claim would take, without locking them.
@@ -246,8 +281,11 @@ class ClaimSql:
         """Return the condition that joins the table to the picked rows."""
         return all_of(*(f"{column} = {alias}" for column, alias in zip(self._sql.ids, self._sql.id_names, strict=True)))
 
-    def _lease_picked(self, with_clause: str, by_key: bool) -> str:
-        """Return the statement that leases and returns the rows which `with_clause` has picked as ``streamfw_p``."""
+    def _lease_picked(self, with_clause: str, by_key: bool, further_columns: str = "") -> str:
+        """Return the statement that leases and returns the rows which `with_clause` has picked as ``streamfw_p``.
+
+        `further_columns` are those of ``streamfw_p`` to return as well, each with a comma before it.
+        """
         sql = self._sql
         attempts = self._sql.table.attempts
         increment = attempts and f", {quoted(attempts)} = " + sql.capped_attempts(f"coalesce({sql['attempts']}, 0) + 1")
@@ -258,8 +296,9 @@ class ClaimSql:
 streamfw_c as (
   update {sql.name} set {sql.set_lease("$3", "$4")}{increment or ""} from streamfw_p where {self._is_picked()}
     and case when streamfw_expired then {in_time} = 1 else true end
-  returning {sql.alias}.*, streamfw_expired)
-select {self.select_list("$2", attempt="", expired="streamfw_expired")} from streamfw_c {sql.alias}, {self.body_sql()}
+  returning {sql.alias}.*, streamfw_expired{further_columns})
+select {self.select_list("$2", attempt="", expired="streamfw_expired")}{further_columns}
+from streamfw_c {sql.alias}, {self.body_sql()}
 order by {self._order_by(by_key)}"""
 
     def _rows_of_key(self, columns: str, limit: str) -> str:
@@ -339,9 +378,10 @@ order by {self._order_by(by_key)}"""
             f"{', '.join(sql.ids)}, row_number() over (order by {sql.order_by()})",
             "$1 / greatest(1, (select count(*) from streamfw_f))",
         )
+        order = sql["order"] if "order" in sql.table.roles else "null"
         return f"""streamfw_f as materialized ({keys}),
 streamfw_g as materialized (
-  select {self._picked_columns()}, streamfw_key, streamfw_rank
+  select {self._picked_columns()}, streamfw_key, streamfw_rank, {order}::text as streamfw_order
   from streamfw_f, lateral ({ranked_rows}) streamfw_w ({names}, streamfw_rank), {sql.name}
   where {self._is_picked()} and {sql.ready} {lock}),
 streamfw_p as materialized (

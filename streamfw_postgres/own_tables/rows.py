@@ -35,7 +35,7 @@ from streamfw.brokerkit.own_tables.rows import (
     estimate_recovered,
 )
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
-from streamfw.outcome import ACK
+from streamfw.outcome import ACK, RELEASE
 from streamfw_postgres.consume.claim_deadlines import ClaimDeadlines
 from streamfw_postgres.errors import MIGRATE_HINT, is_lock_timeout
 from streamfw_postgres.schema import headers
@@ -140,9 +140,32 @@ class OwnRows(FencedRows):
         """Lease up to `limit` rows, and return them as deliveries."""
         sent_at = time.monotonic()
         records = await self.claim_records(self._claim_by_lease, limit, max_inline_bytes, claim, skipped)
-        rows = self.to_deliveries(records, claim)
+        rows = self.to_deliveries([record[:12] for record in records] if self._is_ordered else records, claim)
         self.set_fences(rows, claim, [record[8] for record in records], sent_at)  # column 8 is the end of the lease
-        return rows
+        if not self._is_ordered or not rows or rows[0].key is None:
+            return rows
+        overtaken_keys = await self._find_overtaken_keys(records, skipped)
+        if not overtaken_keys:
+            return rows
+        releases = [RowUpdate(row, BACK, 0.0, RELEASE) for row in rows if row.key in overtaken_keys]
+        await self._claim_connection.fetch(self.settling.write_outcomes_sql, *await self._outcome_arrays(releases))
+        if len(releases) == len(rows):  # an empty result would mean that nothing waits
+            return await self.claim(limit, max_inline_bytes, claim, skipped)
+        return [row for row in rows if row.key not in overtaken_keys]
+
+    async def _find_overtaken_keys(self, records: Sequence[asyncpg.Record], skipped: SkippedRows) -> set[str]:
+        """Return the keys of which a committed claim has missed an earlier row, which may run in another process."""
+        first_records = {record[2]: record for record in reversed(records)}  # by key
+        ids = self.sql.row_ids([record[0] for record in first_records.values()])
+        orders = [record[12] for record in first_records.values()]
+        values = *self.sql.id_arrays(skipped), *self.sql.id_arrays(ids), list(first_records), orders
+        unused = [None] * 6
+        overtaken = await self._claim_connection.fetch(self.claims.overtaken_keys_sql, *unused, *values)
+        if not overtaken:
+            return set()
+        # A collation can make keys with different texts equal. The earlier row may then be one of this claim.
+        claimed = self._by_id(records)
+        return {key for row_id, key in self._by_id(overtaken).items() if row_id not in claimed}
 
     @cached_property
     def _deadlines(self) -> ClaimDeadlines:
@@ -214,7 +237,7 @@ class OwnRows(FencedRows):
             self._after_key = records[-1][2]  # column 2 is the key
         return records or (await try_claim(False, limit) if may_lack_key and not self._round % 2 else [])
 
-    def to_deliveries(self, records: Sequence[asyncpg.Record], claim: Claim) -> list[TableRow]:
+    def to_deliveries(self, records: Sequence[asyncpg.Record | tuple[Any, ...]], claim: Claim) -> list[TableRow]:
         """Return the deliveries for the columns of `ClaimSql.select_list`."""
         name = self._subscription.name
         attempts = self._subscription.attempts

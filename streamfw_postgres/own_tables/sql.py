@@ -258,12 +258,15 @@ class TableSql:
         names = ", ".join([*self.id_names, *(f"streamfw_{name}" for name in column_types), "streamfw_n"])
         return f"unnest({arrays}) with ordinality streamfw_u ({names})"
 
+    @property
+    def input_ids(self) -> list[str]:
+        """The id columns of `input_rows`, in the types of the table."""
+        casts = ["" if self._has_integer_id else f"::{column.type}" for column in self._id_columns]
+        return [f"{name}{cast}" for name, cast in zip(self.id_names, casts, strict=True)]
+
     def is_input(self) -> str:
         """Return the condition that joins the table with `input_rows`."""
-        casts = ["" if self._has_integer_id else f"::{column.type}" for column in self._id_columns]
-        return all_of(
-            *(f"{column} = {name}{cast}" for column, name, cast in zip(self.ids, self.id_names, casts, strict=True))
-        )
+        return all_of(*(f"{column} = {value}" for column, value in zip(self.ids, self.input_ids, strict=True)))
 
     def is_not_among(self, values: Iterable[str]) -> str:
         """Return the condition that a row's id is not in these arrays."""

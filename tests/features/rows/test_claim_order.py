@@ -14,6 +14,7 @@ from streamfw.outcome import Retry
 from streamfw.testing.conformance._kit import bodies
 from streamfw_postgres.consume.timing import QueueTiming
 from tests.features.rows.rows_kit import PLACES, Process, Rows, database_for
+from tests.helpers import eventually
 
 HOUR = 3600.0
 # A queue with leases on Postgres claims alone, or in one statement with other queues.
@@ -170,3 +171,29 @@ async def test_rows_that_are_committed_late_wait_for_a_running_row_of_their_key(
         await owner.acknowledge(running)
         await owner.close()
         assert texts_of(await other.until("a1"))[0] == "a1"
+
+
+@on(["postgres-own-lease-alone-key"])
+async def test_a_claim_gives_back_a_key_whose_earlier_row_was_committed_meanwhile(claims):
+    """A trigger stops the first claim before its commit. The second claim cannot see that lease, and takes the key."""
+    db = claims.rows.db
+    await db.sql(
+        "create function stop() returns trigger language plpgsql set lock_timeout = 0 as "
+        "'begin perform pg_advisory_xact_lock(7); return new; end'"
+    )
+    await db.sql("create trigger stop before update on job for each row when (new.id = 100) execute function stop()")
+    await db.sql("insert into job (id, lane, payload) values (100, 'a', 'a2'), (101, 'b', 'b1')")
+    is_stopped = (
+        "select 1 from pg_locks where locktype = 'advisory' and objid = 7 and not granted "
+        "and database = (select oid from pg_database where datname = current_database())"
+    )
+    async with claims.process() as slow, claims.process() as quick:
+        async with db.transaction("select pg_advisory_xact_lock(7)"):
+            slow_claim = asyncio.create_task(slow.claimed())
+            await eventually(lambda: db.column(is_stopped))
+            await db.sql("insert into job (id, lane, payload) values (1, 'a', 'a1')")
+            running = await quick.until("a1")
+        assert texts_of(await slow_claim) == ["b1"]
+        await quick.acknowledge(running)
+        await slow.close()
+        assert [(row.body, row.attempt) for row in await quick.until("a2") if row.key == "a"] == [(b"a2", 1)]

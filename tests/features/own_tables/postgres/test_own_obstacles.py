@@ -57,3 +57,24 @@ async def test_an_ordered_claim_takes_no_step_for_a_key_without_a_due_row(databa
         explain = f"explain (analyze) {source._table.claims.claim_keys_by_lease()}"
         plan = "".join(row[0] for row in await db.fetch(explain, 10, 0, 1, 1, None, [], [], float("inf")))
     assert max(map(int, re.findall(r"loops=(\d+)", plan))) == 1
+
+
+@pytest.mark.parametrize("late", ["0", "5", "null"])
+async def test_the_order_column_decides_whether_a_late_row_was_overtaken(database, db, late, monkeypatch):
+    """The trigger moves each leased row to the end of its key, which must not count as overtaking."""
+    await db.execute("""alter table job add place int;
+      insert into job (n, customer, place) values (1, 'a', 1), (2, 'a', 2), (3, 'a', 3);
+      create function touch() returns trigger language plpgsql as $$
+        begin new.place = case when new.tries > old.tries then 9 else new.n end; return new; end $$;
+      create trigger touch before update on job for each row execute function touch()""")
+    async with opened(database, jobs("lease", order="place"), ordered_by="key") as source:
+        real = source._table._find_overtaken_keys
+
+        async def insert_first(*arguments):
+            monkeypatch.undo()
+            await db.execute(f"insert into job (n, customer, place) values (0, 'a', {late})")
+            return await real(*arguments)
+
+        monkeypatch.setattr(source._table, "_find_overtaken_keys", insert_first)
+        rows = await fetch(source, 1)
+    assert [(row.id, row.attempt) for row in rows] == [(4 if late == "0" else 1, 1)]
