@@ -29,7 +29,14 @@ async def ending_of(program: Program, where: str) -> list[str]:
     return sorted(" ".join(map(str, effect)) for effect in effects)
 
 
+def run(program: Program, where: str) -> list[str]:
+    try:
+        return asyncio.run(ending_of(program, where))
+    except SystemExit as error:  # on 0.10.0, a handler's `sys.exit` ends the event loop
+        return [f"fails with SystemExit: {error}"]
+
+
 if __name__ == "__main__":
     assert Path(streamfw.__file__).parents[1].samefile(sys.argv[1]), f"Python has found {streamfw.__file__}"
     logging.disable()
-    print(json.dumps([asyncio.run(ending_of(*run)) for run in pickle.load(sys.stdin.buffer)]))
+    print(json.dumps([run(program, where) for program, where in pickle.load(sys.stdin.buffer)]))
