@@ -61,8 +61,8 @@ _MAX_FAILURE_KINDS: Final = 100  # pairs of an error's type and place that a sub
 _REMEMBER_SECONDS: Final = 3600.0
 _LOGGED_ATTRIBUTE: Final = "_streamfw_told"  # set on an error whose traceback was logged
 _ACK_IN_GROUP_WARNING: Final = (
-    "message %s is acknowledged by an Ack in an ExceptionGroup, which rolls back its transaction and its providers: to "
-    "keep their writes, return from the task instead"
+    "message %s is acknowledged by an Ack in an ExceptionGroup, which rolls back its providers: to keep their writes, "
+    "return from the task instead"
 )
 
 

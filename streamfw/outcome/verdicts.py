@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -57,6 +57,10 @@ from streamfw.util.printable import error_text
 from .reading import Answer
 
 Rule: TypeAlias = tuple[type[BaseException], ErrorRule]
+_ACK_IN_GROUP: Final = (
+    "an Ack in an ExceptionGroup rolls back the transaction, so the message is not acknowledged: return from the task "
+    "instead. To end the message without its writes, raise Drop"
+)
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
@@ -289,6 +293,10 @@ def _requested_by_members(options: Options, message: Message, answer: Answer, is
         return None
     most_delayed = max(requested, key=lambda ending: getattr(ending.outcome, "after", None) or 0.0)
     if all(ending.error is None for ending in requested):
+        if options.transactional and isinstance(most_delayed.outcome, Ack):
+            mistake = TypeError(_ACK_IN_GROUP)
+            mistake.__cause__ = answer.outcome_or_error
+            return _requested_by(options, message, mistake, is_at_fault)
         return most_delayed
     return replace(most_delayed, error=answer.outcome_or_error, by_rule=all(ending.by_rule for ending in requested))
 

@@ -64,9 +64,10 @@ def require(condition: object, text: str) -> None:
         raise Disagreement(text)
 
 
-def outcome_of(answer: Answer, rules: dict[str, str]) -> str:
+def outcome_of(answer: Answer, program: Program) -> str:
+    rules = program.rules
     if isinstance(answer, tuple):
-        return _outcome_of_group(answer, rules)
+        return _outcome_of_group(answer, program)
     if answer in OUTCOMES:
         return answer
     if answer == ROLLED_BACK:
@@ -88,11 +89,14 @@ def outcome_of(answer: Answer, rules: dict[str, str]) -> str:
     return "Refused" if answer in REFUSALS else "Retry"
 
 
-def _outcome_of_group(members: tuple, rules: dict[str, str]) -> str:
+def _outcome_of_group(members: tuple, program: Program) -> str:
+    rules = program.rules
     leaves = _leaves(members)
     if "ExceptionGroup" in rules and not set(leaves) <= set(OUTAGES):
         return rules["ExceptionGroup"]
-    outcomes = [outcome_of(member, rules) for member in leaves]
+    if program.transaction and set(leaves) == {"Ack"}:  # an error, because the writes would be lost
+        return rules.get("Exception", "Retry")
+    outcomes = [outcome_of(member, program) for member in leaves]
     if len({KINDS.get(outcome, outcome) for outcome in outcomes}) == 1:
         return outcomes[0]
     if set(leaves) <= set(OUTAGES):
@@ -129,7 +133,7 @@ class Model:
         """Apply the table to one message."""
         if answer in SUCCESSES:
             return "succeeded"
-        match outcome_of(answer, self.program.rules):
+        match outcome_of(answer, self.program):
             case "Ack":
                 return "acked"
             case "Drop":
@@ -153,7 +157,7 @@ class Model:
             ends = self.by_own_answers(orders, dict.fromkeys(kept, result.answer))
             if len(kept) > 1:
                 is_error = result.answer not in OUTCOMES
-                only_uses_attempts = outcome_of(result.answer, self.program.rules) in _RETRIES
+                only_uses_attempts = outcome_of(result.answer, self.program) in _RETRIES
                 may_run_twice = bool(self.program.transaction) or self.program.attempts != 1
                 protected = is_error and (may_run_twice or not only_uses_attempts)
                 ends |= self.by_one_answer(kept, result.answer, protected)
@@ -181,7 +185,7 @@ class Model:
     def by_one_answer(self, orders: list[Order], answer: Answer, protected: bool) -> dict[Order, str]:
         """Apply an answer that may be another's fault. `protected` messages run alone before they are discarded."""
         ends = {order: self.end_of(order, answer) for order in orders}
-        if outcome_of(answer, self.program.rules) == "Refused":
+        if outcome_of(answer, self.program) == "Refused":
             ends |= {order: "retry alone" for order in orders if self.has_attempts_left(order)}
         if protected:
             ends |= {order: "again alone" for order in orders if ends[order] in DISCARDS}
