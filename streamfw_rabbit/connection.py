@@ -291,8 +291,12 @@ class RabbitConnection(Administration, Retrying, Discarding, Preflight, Connecti
         towards the queue's delivery limit, so it raises `BrokerRefused` if that could delete them. Raises `Unsupported`
         if messages wait in an ordered quorum queue whose group runs."""
         queue = queue_name(subscription, self.settings)
+        # `RabbitDeadLetters` can list any queue.
+        messages = RabbitDeadLetters(
+            self.consuming, self.publisher, queue, lambda: self.closed, subscription.dead_letter
+        )
         try:
-            return await (await self.dead_letters(queue)).list(limit)  # `RabbitDeadLetters` can list any queue.
+            return await messages.list(limit)
         except ChannelGone as error:
             if not is_get_refused(error):
                 raise

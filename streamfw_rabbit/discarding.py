@@ -94,7 +94,7 @@ class QueueRemoval:
         if must_read and self._consumer_count and "x-single-active-consumer" in self._plan.arguments:
             raise single_consumer_refusal(self._removal.step, self._queue)
         if self._removal.message_id is not None:
-            await refuse_harmful_look(self._supervisor, self._queue)
+            await refuse_harmful_look(self._supervisor, self._queue, self._subscription.dead_letter)
             delay_queues = [] if delay_ladder is None else await delay_ladder.existing_queues(self._supervisor)
             yield await self._discard_by_id([*retry_queues, *delay_queues])
         else:

@@ -35,12 +35,18 @@ class RabbitDeadLetters(DeadLetters):
     """
 
     def __init__(
-        self, supervisor: ConnectionSupervisor, publisher: RabbitPublisher, name: str, is_closed: Callable[[], bool]
+        self,
+        supervisor: ConnectionSupervisor,
+        publisher: RabbitPublisher,
+        name: str,
+        is_closed: Callable[[], bool],
+        dead_letter: str | None = None,
     ) -> None:
         self._supervisor = supervisor
         self._publisher = publisher
         self._name = name
         self._is_closed = is_closed
+        self._dead_letter = dead_letter  # of the subscriber, if the queue is a group's
 
     @asynccontextmanager
     async def _browse(
@@ -49,7 +55,7 @@ class RabbitDeadLetters(DeadLetters):
         if self._is_closed():
             raise BrokerClosed("the connection to RabbitMQ was closed")
         if takes_messages:
-            await refuse_harmful_look(self._supervisor, self._name)
+            await refuse_harmful_look(self._supervisor, self._name, self._dead_letter)
         is_kept = await self._is_kept()
 
         def choose(channel: DeclaringChannel, has_consumers: bool) -> QueueBrowser:

@@ -24,10 +24,10 @@ _READER_WAIT_SECONDS: Final = 10.0
 _READER_POLL_SECONDS: Final = 0.1
 
 
-async def refuse_harmful_look(supervisor: ConnectionSupervisor, queue: str) -> None:
+async def refuse_harmful_look(supervisor: ConnectionSupervisor, queue: str, dead_letter: str | None) -> None:
     """Raise `BrokerRefused` if looks are known to use up a delivery limit, at which the server may delete messages.
 
-    AMQP does not show a limit that a policy sets.
+    `dead_letter` is that of the queue's subscriber, if one is known. AMQP does not show a limit that a policy sets.
     """
     version = (await supervisor.connected(supervisor.options.timeout)).server_version
     if not version or version >= UNCOUNTED_RETURNS:
@@ -39,8 +39,8 @@ async def refuse_harmful_look(supervisor: ConnectionSupervisor, queue: str) -> N
     if not isinstance(limit, int) or limit < 0 or limit >= HIGH_DELIVERY_LIMIT:  # a negative one is no limit
         return
     exchange = arguments.get("x-dead-letter-exchange")
-    if isinstance(exchange, str) and exchange and await is_kept_name(supervisor, exchange):
-        return  # a message beyond the limit becomes a dead letter, which streamfw stores
+    if isinstance(exchange, str) and exchange and (exchange == dead_letter or await is_kept_name(supervisor, exchange)):
+        return  # a message beyond the limit becomes a dead letter, in a place that the user or streamfw has chosen
     raise BrokerRefused(
         f"queue {queue!r} was not read, because that could delete its messages: before RabbitMQ 4.3, each look counts "
         f"towards its delivery limit of {limit}. Subscribe to it with RabbitQueue({queue!r}, declare='passive'), or "

@@ -15,6 +15,7 @@ from streamfw.message import ERROR
 from streamfw_rabbit import Exchange, MemoryOffsets, RabbitBroker, RabbitQueue, RoutingKey, Stream
 from streamfw_rabbit.amqp.message_headers import KEY_HEADER
 from streamfw_rabbit.errors import NotFound, TopologyMismatch
+from streamfw_rabbit.settings import HIGH_DELIVERY_LIMIT
 from streamfw_rabbit.topology.retry_queues import matches_a_rung
 from tests.brokers.rabbit.rabbit_broker_kit import Raw, connected, outgoing, send, version_of
 from tests.helpers import eventually, pumps_of
@@ -31,7 +32,7 @@ async def declare(other: Raw, kind: str, key: str, binding: Any = None, queue: s
     if queue != "stream":
         more = {"dead_letter_exchange": "failed", **more}
     await other.declare("orders", queue_type=queue, **more)
-    await other.declare("letters")
+    await other.declare("letters", delivery_limit=HIGH_DELIVERY_LIMIT)
     await channel.queue_bind("orders", "events", "order.*")
     await channel.queue_bind("letters", "failed", key, arguments=binding)
 

@@ -375,6 +375,17 @@ async def test_a_queue_with_a_low_limit_is_read_if_we_store_its_dead_letters(
         assert len(await (await connection.dead_letters(queue)).list()) == 1
 
 
+async def test_a_subscriber_that_names_the_dead_letter_exchange_may_look_into_its_queue(
+    connection: RabbitConnection, other: Raw
+) -> None:
+    queue = await other.declare(new_name(), delivery_limit=20, dead_letter_exchange="failed")
+    await other.publish("", queue, message_id="stuck")
+    await other.left(queue, 1)
+    subscription = Subscription(queue, "shop", source=RabbitQueue(queue, declare="passive"), dead_letter="failed")
+    assert len(await connection.peek(subscription)) == 1
+    assert (await discarding.discard(connection, subscription, "stuck")).count == 1
+
+
 async def test_a_requeue_waits_for_the_letters_that_a_look_holds(
     connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
