@@ -25,6 +25,7 @@ from streamfw_postgres import Transaction
 NAME = os.environ["STREAMFW_NAME"]
 BACKOFF = Backoff(first=1, factor=1, jitter=False)  # RabbitMQ stores no shorter delay
 DELAY = 2
+BOOKING = ["pay", "confirm", "transfer", "refund", "export"]
 KEYS = [f"key-{number}" for number in range(8)]
 
 
@@ -170,6 +171,10 @@ async def obey(db, is_quiet, traffic):
                 answer = await hold(db, gate)
             case ["repeat", label]:
                 answer = await repeat(db, label)
+            case ["pause"]:
+                answer = await asyncio.gather(*map(app.pause, BOOKING))
+            case ["resume"]:
+                answer = await asyncio.gather(*map(app.resume, BOOKING))
             case ["quiet"]:
                 is_quiet.set()
                 answer = await traffic

@@ -137,13 +137,23 @@ class Service:
         listing = ("dlq", "list", f"{self.name}.refunds.dead", "--app", "shop:app", "--json")
         eventually_blocking(lambda: "not yet" in side.command(*listing))
 
-    def until_each_handles_the_other(self, *sides):
-        """On RabbitMQ, one process has all ordered messages, so those cross only when it leaves."""
-        ((first,),) = self.rows("select count(*) from placed")
-        versions = [side.version for side in sides]
-        wanted = set(product(["payments", "receipts", "refunds", "exports"], versions, versions))
+    def count_placed(self):
+        return self.rows("select count(*) from placed")[0][0]
+
+    def until_handled_by(self, side, other):
+        """Wait until `side` has handled new orders of both. Unless `other` pauses, a server may always prefer it."""
+        other.ask("pause")
+        since = self.count_placed()
+        wanted = set(product(BOOKED, [side.version, other.version], [side.version]))
         query = "select kind, placed.version, ledger.version from ledger join placed using (number) where number >= %s"
-        self.until_none(lambda: wanted - set(self.rows(query, first)))
+        self.until_none(lambda: wanted - set(self.rows(query, since)))
+        other.ask("resume")
+
+    def share_the_work(self, first, second):
+        self.until_handled_by(second, first)
+        self.until_handled_by(first, second)
+        enough = self.count_placed() + 20
+        eventually_blocking(lambda: self.count_placed() >= enough)
 
     def take_over(self, side, gate):
         """Let `side`, which runs alone, finish what the other release has held, and skip what that one has marked."""
@@ -241,7 +251,7 @@ def test_a_deploy_and_its_rollback(release, kind, creator, database, request, tm
         second.migrate()
         new.command("check", "--connect", "shop:app")
         second.start()
-        service.until_each_handles_the_other(first, second)
+        service.share_the_work(first, second)
 
         first.stop()
         service.take_over(second, "before")
