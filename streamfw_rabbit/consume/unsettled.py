@@ -417,7 +417,7 @@ class UnsettledDeliveries:
         count = await self.requeue_unstarted(lambda raw: True)
         log.warning(
             "%s: %d messages have waited here for so long that RabbitMQ might take them back (consumer_timeout is %.0f "
-            "s); they are given back, and fewer are asked for",
+            "s); they are returned to the queue, and fewer are asked for",
             self._plan.where,
             count,
             self._timeout,
