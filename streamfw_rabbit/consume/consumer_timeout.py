@@ -88,7 +88,7 @@ class DeliveryAges:
 
     def _describe_consequence(self) -> str:
         timeout_text = f"consumer_timeout, {self._timeout:.0f} s"
-        text = f"RabbitMQ takes back what is here when it takes longer than {timeout_text}, for others"
+        text = f"RabbitMQ delivers the fetched messages again if one takes longer than {timeout_text}"
         if self._is_ordered:
             text += ". On a quorum queue, that breaks the order: lower prefetch=, or raise that timeout"
         return text
