@@ -32,7 +32,7 @@ from streamfw.errors import MessageError
 from streamfw.errors.passwords import without_passwords
 from streamfw.errors.tracebacks import error_location, summary_of, traceback_of
 from streamfw.message import Message, MessageBatch
-from streamfw.outcome import Ack, Alone, DeadLetter, Drop, Outcome, Reject, Retry
+from streamfw.outcome import Alone, DeadLetter, Drop, Outcome, Reject, Retry
 from streamfw.util.printable import one_line, printable
 from streamfw.util.task_names import task_name_in
 
@@ -60,10 +60,6 @@ _MAX_FAILURE_KINDS: Final = 100  # pairs of an error's type and place that a sub
 # After this time a traceback is logged again, because the earlier one may have been rotated away.
 _REMEMBER_SECONDS: Final = 3600.0
 _LOGGED_ATTRIBUTE: Final = "_streamfw_told"  # set on an error whose traceback was logged
-_ACK_IN_GROUP_WARNING: Final = (
-    "message %s is acknowledged by an Ack in an ExceptionGroup, which rolls back its providers: to keep their writes, "
-    "return from the task instead"
-)
 
 
 def about(message: Message) -> dict[str, object]:
@@ -115,11 +111,6 @@ class SubscriberLog:
             level = logging.ERROR
             text = "message %s goes to %s (attempt %s): %s"
             args = (message_id, one_line(self._dead_letter or ""), self._format_attempt(message), reason)
-        # An `Ack` is a failure only if it was raised inside an `ExceptionGroup`.
-        elif isinstance(outcome, Ack) and error is None:
-            level = logging.WARNING
-            text = _ACK_IN_GROUP_WARNING
-            args = (message_id,)
         elif error is None:
             return  # the handler asked for a retry or a drop, so there is nothing to report
         elif isinstance(outcome, Retry):

@@ -17,7 +17,7 @@ Results of a handler
     - ``sys.exit()`` is an error like any other, whatever its code. The app goes on.
     - A returned coroutine, which lacks its ``await``, is an error. So is a generator that nothing has started.
     - An `ExceptionGroup`, as from a `TaskGroup`, gets the outcome of its members if they all have the same kind of
-      outcome. Otherwise it counts as any other error. It undoes the transaction, so there a group of `Ack` is a
+      outcome. Otherwise it counts as any other error. It undoes the handler's writes, so a group of `Ack` is a
       `TypeError`.
     - `Rejected` or `Unsupported` from a publish makes a dead letter also from within such a group.
     - Only a value is published by ``publishes=``. A job is ``done`` when its message is acknowledged.

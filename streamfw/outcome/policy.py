@@ -48,7 +48,6 @@ class Policy:
       the handler asked for the outcome), the outcome, and whether a rule decided.
     - `tracebacks`: whether dead letters keep the traceback of their error.
     - `handler`: the function that is named as the place of a missing ``await``.
-    - `transactional`: the handler runs in a transaction.
 
     `suspects`: the ids of the messages that run alone next. `witness`: a test app's callback, which gets every final
     ending.
@@ -74,7 +73,6 @@ class Policy:
         told: FailureCallback | None = None,
         tracebacks: bool = True,
         handler: Callable[..., object] | None = None,
-        transactional: bool = False,
     ) -> None:
         self.attempts = attempts
         self.suspects: set[str] = set()
@@ -85,7 +83,6 @@ class Policy:
             backoff=backoff or Backoff(),
             rules=tuple((on_error or {}).items()),
             dead_letter=dead_letter,
-            transactional=transactional,
             outages=self._outages,
         )
         self._told = told

@@ -58,8 +58,8 @@ from .reading import Answer
 
 Rule: TypeAlias = tuple[type[BaseException], ErrorRule]
 _ACK_IN_GROUP: Final = (
-    "an Ack in an ExceptionGroup rolls back the transaction, so the message is not acknowledged: return from the task "
-    "instead. To end the message without its writes, raise Drop"
+    "an Ack in an ExceptionGroup cancels the other tasks and rolls back the handler's writes, so the message is not "
+    "acknowledged: return from the task instead. To end the message without its writes, raise Drop"
 )
 
 
@@ -83,7 +83,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 class Ending(msgspec.Struct, frozen=True):
     """The outcome of one message, and its reasons.
 
-    - `succeeded`: the handler's work counts. An acknowledgement by a rule or within an exception group is no success.
+    - `succeeded`: the handler's work counts. An acknowledgement by a rule is no success.
     - `error`: None if the handler has asked for the outcome. `by_rule`: a rule has decided on that error.
     - `in_outage`: the error is a broker's, so the retry uses no attempt.
     - `alone`: the message's next batch has no other message.
@@ -293,7 +293,7 @@ def _requested_by_members(options: Options, message: Message, answer: Answer, is
         return None
     most_delayed = max(requested, key=lambda ending: getattr(ending.outcome, "after", None) or 0.0)
     if all(ending.error is None for ending in requested):
-        if options.transactional and isinstance(most_delayed.outcome, Ack):
+        if isinstance(most_delayed.outcome, Ack):
             mistake = TypeError(_ACK_IN_GROUP)
             mistake.__cause__ = answer.outcome_or_error
             return _requested_by(options, message, mistake, is_at_fault)

@@ -1,13 +1,16 @@
-"""An `Ack` in an exception group undoes the transaction, so it must not acknowledge the message."""
+"""An `Ack` in an exception group undoes the handler's writes, so it must not acknowledge the message."""
 
 import asyncio
+
+import pytest
 
 from streamfw import Ack, App, Message, subscriber
 from streamfw.message import ERROR
 from tests.helpers import eventually
 
 
-async def test_the_message_fails_with_the_remedy(tmp_path):
+@pytest.mark.parametrize("transactional", [True, False])
+async def test_the_message_fails_with_the_remedy(tmp_path, transactional):
     reasons = []
 
     async def finish() -> None:
@@ -16,7 +19,7 @@ async def test_the_message_fails_with_the_remedy(tmp_path):
     async def keep(letter: Message) -> None:
         reasons.append(letter.headers[ERROR])
 
-    @subscriber("orders", transactional=True, attempts=1, on_dead_letter=keep)
+    @subscriber("orders", transactional=transactional, attempts=1, on_dead_letter=keep)
     async def book(order: int) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(finish())

@@ -94,7 +94,7 @@ def _outcome_of_group(members: tuple, program: Program) -> str:
     leaves = _leaves(members)
     if "ExceptionGroup" in rules and not set(leaves) <= set(OUTAGES):
         return rules["ExceptionGroup"]
-    if program.transaction and set(leaves) == {"Ack"}:  # an error, because the writes would be lost
+    if set(leaves) == {"Ack"}:  # an error, because the writes would be lost
         return rules.get("Exception", "Retry")
     outcomes = [outcome_of(member, program) for member in leaves]
     if len({KINDS.get(outcome, outcome) for outcome in outcomes}) == 1:

@@ -115,7 +115,7 @@ def build_layers(
     # The parts that all pumps of the subscriber share.
     log = SubscriberLog(declaration.where, subscription)
     streak = FailureStreak(log, declaration.batch is not None)  # counts failures in a row, for health
-    policy = _make_policy(declaration, using, app, log, stack.recorder, None if is_relay else streak, is_transactional)
+    policy = _make_policy(declaration, using, app, log, stack.recorder, None if is_relay else streak)
     observe, durations = _make_observer(declaration, subscription, app, system_of(broker), model)
     shared = _SharedLayers(
         services=services,
@@ -305,7 +305,6 @@ def _make_policy(
     log: SubscriberLog,
     recorder: JobRecorder | None,
     streak: FailureStreak | None,
-    is_transactional: bool,
 ) -> Policy:
     """Return the policy, which turns the handler's result or error into an outcome, such as a retry.
 
@@ -328,7 +327,6 @@ def _make_policy(
         told=on_outcome,
         tracebacks=app.settings.dead_letter_tracebacks,
         handler=declaration.handler,
-        transactional=is_transactional,
     )
 
 
