@@ -257,8 +257,7 @@ class Subscription:
 
     - `name`, `group`: what it subscribes to, and the group that shares the messages. Any text. A broker quotes them, or
       refuses them in `Broker.mistakes`.
-    - `declared_group`: the group that its subscriber names. It differs from `group` only if each subscription of a
-      template has a group of its own.
+    - `former_group`: if a template gives it a group of its own, the group whose position that one takes over.
     - `source`: the broker's own source object, or None for a plain name.
     - `ordered_by`: the order that must hold over all processes of the group. None: there is no order.
     - `transactional`: its handlers run in transactions of this broker.
@@ -291,9 +290,9 @@ class Subscription:
         "batch",
         "begins_apart",
         "dead_letter",
-        "declared_group",
         "drain_timeout",
         "elsewhere",
+        "former_group",
         "group",
         "letters_of",
         "locks",
@@ -341,7 +340,6 @@ class Subscription:
     ) -> None:
         self.name = name
         self.group = group
-        self.declared_group = group
         self.source = source
         self.workers = workers
         self.ordered_by = ordered_by
@@ -364,6 +362,7 @@ class Subscription:
         self.running_per_key: int | None = None
         self.locks: Locks | None = None
         self.tracked = False
+        self.former_group: str | None = None
         self.pump: PumpControl = NoPump() if pump is None else pump
 
     @property

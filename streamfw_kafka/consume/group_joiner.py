@@ -9,7 +9,7 @@ beginning all the same: those that were added later, those of the retry topic, a
 pattern or was created again.
 
 If a shared group of the same name has read the topic before, the consumer group continues from its mirror
-(`admin/mirrors.py`). The group of a template's subscription continues from the declared group (`template_groups.py`).
+(`admin/mirrors.py`). The group of a template's subscription continues from its former group (`template_groups.py`).
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from .new_topics import EarlierReaders, pattern_word
 from .paused_responders import PausedResponders, is_named_in_commits
 from .recreated_topics import restart_recreated
 from .retention import check_dead_letter_topic, check_retry_topic
-from .template_groups import continue_declared_group
+from .template_groups import continue_former_group
 from .transactions import TransactionalProducers
 from .unassigned_partitions import watch_unassigned
 
@@ -132,7 +132,7 @@ class GroupJoiner:
         `owner` supervises the tasks of the membership.
         """
         await self._ensure_topics()
-        await continue_declared_group(self.cluster, self.subscription)
+        await continue_former_group(self.cluster, self.subscription, self.settings.address)
         await self._record_initial_partitions()
         await self._fetch_retry_max_bytes()
         await self._check_retention()

@@ -8,10 +8,12 @@ marks by group.
 from __future__ import annotations
 
 import logging
+import shlex
 
 from aiokafka.errors import GroupAuthorizationFailedError, RebalanceInProgressError, UnknownMemberIdError
 
 from streamfw.broker import Subscription
+from streamfw.config.command_urls import with_broker_url
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.group_status import has_members_reading
@@ -20,30 +22,32 @@ from streamfw_kafka.admin.groups import partitions_of
 log = logging.getLogger("streamfw.kafka")
 
 
-async def continue_declared_group(cluster: Cluster, subscription: Subscription) -> None:
-    """Copy the commits of the subscription's declared group to its own group, if that has none yet.
+async def continue_former_group(cluster: Cluster, subscription: Subscription, address: str) -> None:
+    """Copy the commits of the subscription's former group to its own group, if that has none yet.
 
-    Raises `BrokerRefused` while members of the declared group read the topic.
+    Raises `BrokerRefused` while members of the former group read the topic. Its advice names the `address`.
     """
-    declared_group = subscription.declared_group
-    if declared_group == subscription.group:
+    former_group = subscription.former_group
+    if former_group is None:
         return
     partitions = await partitions_of(cluster, subscription.name)
     if await cluster.committed_offsets(subscription.group, partitions):
         return
     try:
         # Ask for the members first, because they commit when they leave.
-        is_still_read = await has_members_reading(cluster, declared_group, subscription.name)
-        commits = await cluster.committed_with_text(declared_group, partitions)
+        is_still_read = await has_members_reading(cluster, former_group, subscription.name)
+        commits = await cluster.committed_with_text(former_group, partitions)
     except BrokerRefused as error:
         if isinstance(error.__cause__, GroupAuthorizationFailedError):
             return  # This login cannot have read the topic in that group.
         raise
     if is_still_read:
+        options = shlex.join(["--group", subscription.group, "--topic", subscription.name, "--to", "earliest", "--new"])
+        seek = with_broker_url(f"`streamfw kafka seek {options}`", address)
         raise BrokerRefused(
-            f"{subscription!r}: members of the consumer group {declared_group!r} read this topic, and would handle the "
-            "same messages. Stop them first, and this subscription goes on at their position. If both are meant to get "
-            "every message, give the template another group="
+            f"{subscription!r}: members of the consumer group {former_group!r} read this topic, and would handle the "
+            "same messages. If the template replaces them, stop them first, and it goes on at their position. If both "
+            f"are meant to get every message, run {seek}"
         )
     if not commits:
         return
@@ -53,4 +57,4 @@ async def continue_declared_group(cluster: Cluster, subscription: Subscription) 
         if isinstance(error.__cause__, UnknownMemberIdError | RebalanceInProgressError):
             return  # Another process has copied them, and has joined the group since.
         raise
-    log.info("%r: goes on at the position of the group %r", subscription, declared_group)
+    log.info("%r: goes on at the position of the group %r", subscription, former_group)

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import json
+import re
 import sys
 import weakref
 from collections import defaultdict
@@ -16,6 +17,7 @@ from streamfw.cli.commands import make_program
 from streamfw.errors import BrokerRefused
 from streamfw.testing.conformance._sockets import connected_sockets
 from streamfw.unit_of_work import after_commit
+from streamfw_kafka import Topic
 from tests.helpers import eventually
 
 from .cell import CELLS, cells, refusal
@@ -215,13 +217,32 @@ async def test_a_template_with_its_own_group_is_refused_beside_the_ordinary_subs
         async with with_an_ordinary_subscriber(shop).running():
             await shop.send("acme", range(4))
             await eventually(lambda: len(shop.effects["acme"]) == 4)
-            with pytest.raises(BrokerRefused, match=r"would handle the same messages.*Stop them first"):
+            with pytest.raises(BrokerRefused, match=r"would handle the same messages.*stop them first"):
                 await shop.subscribe("acme")
 
         async with shop.subscribe("acme"):
             await shop.send("acme", range(4, 8))
             await eventually(lambda: set(shop.effects["acme"]) == set(range(8)))
     assert sorted(shop.effects["acme"]) == list(range(8))
+
+
+@cells("kafka_plain-none", among=["kafka_plain-none"])
+async def test_a_pattern_of_the_same_app_takes_no_message_from_a_template(cell):
+    shop = Shop(cell)
+    audited = []
+    audit = Router()
+
+    @audit.subscriber(Topic(shop.name("audit"), pattern=re.escape(shop.name("acme"))))
+    async def note(number: int) -> None:
+        audited.append(number)
+
+    async with shop.app.running():
+        await shop.send("acme", range(4))
+    shop.app = shop.new_app(audit)
+    async with shop.app.running():
+        await eventually(lambda: len(audited) == 4)
+        async with shop.subscribe("acme"):
+            await eventually(lambda: sorted(shop.effects["acme"]) == list(range(4)))
 
 
 @cells(f"memory-key {SERVERS}", among=PLAIN)

@@ -5,9 +5,12 @@ The configuration is already applied to the declaration.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from contextlib import suppress
 
 from streamfw.broker import Subscription
+from streamfw.contracts.source_facts import facts_of
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.engine.assembly.resources.services import Services
 from streamfw.engine.assembly.transaction_plan import NO_TRANSACTION, TransactionPlan
@@ -32,13 +35,15 @@ class SubscriptionDraft:
         source = declaration.source
         if isinstance(source, StoreBackedSource):  # it needs a store, so give it the app's brokers
             source = source.for_app(services.brokers, app.connection, declaration.broker, services.store.name)
-        declared_group = declaration.group if declaration.group is not None else app.settings.name
-        group = declared_group
+        group = _declared_group(declaration, services)
+        former_group = None
         if (
             declaration.template
             and declaration.letters_of is None
             and services.brokers[declaration.broker].capabilities.settlement == "positional"
         ):
+            if not _is_read_by_pattern(declaration, services):
+                former_group = group
             # In Kafka, each member that joins or leaves interrupts its whole group, so each subscription of a template
             # gets its own. Brokers store this name, so its form must not change.
             group = f"{group}.{declaration.name}"
@@ -61,7 +66,7 @@ class SubscriptionDraft:
             app_name=app.settings.name if app.settings.has_name else None,
             drain_timeout=app.settings.drain_timeout,
         )
-        self.subscription.declared_group = declared_group
+        self.subscription.former_group = former_group
         self.subscription.tracked = _is_tracked(declaration, services)
         self.set_transaction(declaration, transaction)
         self.set_limits(declaration, None)
@@ -93,6 +98,25 @@ class SubscriptionDraft:
         needs_permits = limiter is not None and (limiter.total is not None or limiter.by_key)
         self.subscription.permits = limiter if needs_permits else None
         self.subscription.running_per_key = None if limiter is None else limiter.running_per_key
+
+
+def _declared_group(declaration: Declaration, services: Services) -> str:
+    return declaration.group if declaration.group is not None else services.app.settings.name
+
+
+def _is_read_by_pattern(declaration: Declaration, services: Services) -> bool:
+    """Return whether a subscriber of the app with the same group has a pattern for this name.
+
+    The position of that group then tells what the other subscriber has handled.
+    """
+    group = _declared_group(declaration, services)
+    for other in services.declared:
+        pattern = facts_of(other.source).pattern
+        if pattern is not None and other.broker == declaration.broker and _declared_group(other, services) == group:
+            with suppress(re.error, TypeError):  # reported elsewhere
+                if re.fullmatch(pattern, declaration.name):
+                    return True
+    return False
 
 
 def _is_tracked(declaration: Declaration, services: Services) -> bool:
