@@ -19,9 +19,14 @@ from streamfw_rabbit.topology.server_versions import DEFAULT_DELIVERY_LIMIT, UNC
 
 # How the server spells the existing value of an argument. The type is missing if it is the declared one.
 _ACTUAL_VALUE: Final = re.compile(r"(?:the value )?'(?P<value>.*?)'(?: of type '(?P<type>\w+)')?")
+_MISMATCHED_ARGUMENT: Final = re.compile(r"inequivalent arg '([^']*)'")  # all that is left of a reply that was cut off
 _MAX_ARGUMENTS: Final = 20  # more than a quorum queue can have
 _READER_WAIT_SECONDS: Final = 10.0
 _READER_POLL_SECONDS: Final = 0.1
+
+
+class _ReplyCutOff(Exception):
+    """The server has cut its reply at AMQP's 255 bytes, before the end of an argument's value."""
 
 
 async def refuse_harmful_look(supervisor: ConnectionSupervisor, queue: str, dead_letter: str | None) -> None:
@@ -32,7 +37,13 @@ async def refuse_harmful_look(supervisor: ConnectionSupervisor, queue: str, dead
     version = (await supervisor.connected(supervisor.options.timeout)).server_version
     if not version or version >= UNCOUNTED_RETURNS:
         return
-    arguments = await _read_quorum_arguments(supervisor, queue)
+    try:
+        arguments = await _read_quorum_arguments(supervisor, queue)
+    except _ReplyCutOff:
+        if dead_letter is not None or await is_kept_name(supervisor, queue):
+            return  # streamfw has declared it, or knows where its dead letters go
+        limit_text = "a quorum queue's delivery limit, which the server cannot tell for such long names"
+        raise _refusal(queue, limit_text) from None
     if arguments is None:
         return
     limit = arguments.get("x-delivery-limit", MIN_DELIVERY_LIMIT if version >= DEFAULT_DELIVERY_LIMIT else None)
@@ -41,10 +52,14 @@ async def refuse_harmful_look(supervisor: ConnectionSupervisor, queue: str, dead
     exchange = arguments.get("x-dead-letter-exchange")
     if isinstance(exchange, str) and exchange and (exchange == dead_letter or await is_kept_name(supervisor, exchange)):
         return  # a message beyond the limit becomes a dead letter, in a place that the user or streamfw has chosen
-    raise BrokerRefused(
+    raise _refusal(queue, f"its delivery limit of {limit}")
+
+
+def _refusal(queue: str, limit: str) -> BrokerRefused:
+    return BrokerRefused(
         f"queue {queue!r} was not read, because that could delete its messages: before RabbitMQ 4.3, each look counts "
-        f"towards its delivery limit of {limit}. Subscribe to it with RabbitQueue({queue!r}, declare='passive'), or "
-        f"move its messages to a queue whose x-delivery-limit is {HIGH_DELIVERY_LIMIT}"
+        f"towards {limit}. Let a subscriber handle them, or change to a queue whose x-delivery-limit is "
+        f"{HIGH_DELIVERY_LIMIT}. For another client's queue, subscribe to RabbitQueue({queue!r}, declare='passive')"
     )
 
 
@@ -59,14 +74,19 @@ async def _read_quorum_arguments(supervisor: ConnectionSupervisor, queue: str) -
         try:
             async with supervisor.declarations(f"reading the delivery limit of queue {queue!r}") as channel:
                 await channel.queue_declare(queue, durable=True, arguments={**arguments, "x-max-age": "1h"})
-        except TopologyMismatch as error:
-            if error.argument in ("durable", "auto_delete", "x-queue-type", "x-max-age"):
+        except PreconditionFailed as error:
+            mismatch = _MISMATCHED_ARGUMENT.search(str(error))
+            argument = error.argument if isinstance(error, TopologyMismatch) else mismatch and mismatch[1]
+            if not argument or argument in ("durable", "auto_delete", "x-queue-type", "x-max-age"):
                 return None  # it is no quorum queue
-            if (value := _parse_value(error.actual)) is None:
-                arguments.pop(error.argument, None)
+            value = _parse_value(error.actual) if isinstance(error, TopologyMismatch) else None
+            if value is not None:
+                arguments[argument] = value
+            elif argument in arguments:  # the queue lacks it, or the next refusal shows that its value was cut off
+                del arguments[argument]
             else:
-                arguments[error.argument] = value
-        except AccessRefused, PreconditionFailed:
+                raise _ReplyCutOff from error
+        except AccessRefused:
             return None
         else:
             return arguments
@@ -74,7 +94,7 @@ async def _read_quorum_arguments(supervisor: ConnectionSupervisor, queue: str) -
 
 
 def _parse_value(text: str) -> FieldValue:
-    """Return the value of `TopologyMismatch.actual`, or None if the queue lacks the argument."""
+    """Return the value of `TopologyMismatch.actual`, or None if the queue lacks the argument or it is cut off."""
     match = _ACTUAL_VALUE.fullmatch(text)
     if match is None:
         return None

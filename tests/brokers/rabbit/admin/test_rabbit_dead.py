@@ -365,6 +365,24 @@ async def test_no_look_uses_up_the_delivery_limit_of_another_clients_queue(
     assert await letters.purge() == 1  # that takes no message
 
 
+@pytest.mark.parametrize(("padding", "arguments"), [(50, {"dead_letter_exchange": "x" * 70}), (140, {}), (220, {})])
+async def test_no_look_uses_up_a_limit_that_long_names_hide(
+    connection: RabbitConnection, other: Raw, padding: int, arguments: dict[str, Any]
+) -> None:
+    """The server cuts the text of its refusals."""
+    queue = await other.declare(new_name() + "n" * padding, delivery_limit=1, **arguments)
+    await other.publish("", queue)
+    await other.left(queue, 1)
+    letters = await connection.dead_letters(queue)
+    for _ in range(3):
+        if version_of(connection) >= (4, 3):
+            await letters.list()
+        else:
+            with pytest.raises(BrokerRefused, match="could delete its messages"):
+                await letters.list()
+        await other.left(queue, 1)
+
+
 async def test_a_queue_with_a_low_limit_is_read_if_we_store_its_dead_letters(
     connection: RabbitConnection, other: Raw
 ) -> None:
