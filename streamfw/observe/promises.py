@@ -8,8 +8,8 @@ An exception has one of two origins. A broker declares it in `Broker.exemptions_
 and the subscription, on any broker. The other promises hold only if the broker has made a declaration, even an empty
 one. Without a declaration, they are unknown. `standing_of` returns all of that as a `Standing`.
 
-``streamfw check`` and the manual's tables of exceptions are rendered from this module, and the conformance kit tests the
-promises that remain.
+``streamfw check`` and the manual's tables of exceptions are rendered from this module, and the conformance kit tests
+the promises that remain.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
--- title: a stray group gets no copies
+-- title: only named groups get copies
 
 -- See migration 13 of the queues.
 create or replace function {schema}.log_store(

@@ -297,7 +297,7 @@ def ends_late(case, ledger, item, run):
 
 
 def _behind_the_position(case, ledger, item, earlier, later):
-    """rabbitmq.md, subscribing.md: the group stores one position, which cannot pass an older message that is unfinished."""
+    """rabbitmq.md, subscribing.md: the group's one position cannot pass an older message that is unfinished."""
     committed, handled = ledger.by_item("committed"), ledger.by_item("handled", MAIN_GROUP)
     if earlier.group != MAIN_GROUP or item not in committed:
         return False

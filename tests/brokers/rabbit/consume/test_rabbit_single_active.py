@@ -139,7 +139,7 @@ async def test_an_unordered_queue_keeps_a_timeout_that_its_arguments_set(own_rab
 @pytest.mark.parametrize(
     ("stays", "ordered", "text"),
     [
-        (False, True, "again if one takes longer than consumer_timeout, 100 s. On a quorum queue, that breaks the order"),
+        (False, True, "longer than consumer_timeout, 100 s. On a quorum queue, that breaks the order"),
         (False, False, "again if one takes longer than consumer_timeout, 100 s\n"),
         (True, True, None),
         (True, False, None),
