@@ -474,3 +474,28 @@ async def test_joined_sessions_of_many_tenants_fit_into_the_pool_of_one_template
         async with engine.begin() as sql:
             rows = await sql.execute(text("select * from sales order by 1, 2"))
     assert list(rows) == [(tenant, number) for tenant in range(6) for number in range(10)]
+
+
+@pytest.mark.parametrize(
+    ("settings", "former_group"),
+    [
+        ({}, None),
+        ({"AUDIT__GROUP": "other", "SHIP__GROUP": "other"}, None),
+        ({"AUDIT__GROUP": "other"}, "shop"),
+        ({"AUDIT__ENABLED": "false"}, "shop"),
+    ],
+)
+def test_a_subscription_takes_over_no_position_that_a_pattern_still_uses(monkeypatch, settings, former_group):
+    for key, value in settings.items():
+        monkeypatch.setenv(f"STREAMFW_SUBSCRIBERS__{key}", value)
+
+    async def audit(order: int) -> None: ...
+
+    async def ship(order: int, tenant: str) -> None: ...
+
+    audit.__qualname__, ship.__qualname__ = "audit", "ship"
+    app = App(name="shop", broker="kafka://127.0.0.1:1")
+    app.subscriber(Topic("audit", pattern=r"orders\.[a-z]+"))(audit)
+    app.subscriber(Template("orders.{tenant}"))(ship)
+    [subscriber] = app.build().templates[0].fill({"tenant": "acme"})
+    assert subscriber.subscription.former_group == former_group

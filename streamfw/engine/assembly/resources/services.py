@@ -13,6 +13,7 @@ import msgspec
 
 from streamfw.broker import Broker
 from streamfw.codec import JsonCodec
+from streamfw.contracts.source_facts import facts_of
 from streamfw.engine.assembly.built_app import AppDeclaration
 from streamfw.engine.assembly.checks.declaration_checks import call_mistakes, codec_mistake, middleware_mistakes
 from streamfw.engine.assembly.enum_names import with_plain_names
@@ -41,6 +42,7 @@ class Services(msgspec.Struct, frozen=True, kw_only=True):
 
     - `app`: its declarations. A wrong codec or list of middleware is replaced by the default, so the build can go on.
     - `declared`: all subscribers, each on the broker where it will run. They include the outbox's relays.
+    - `patterns`: the enabled ones that have a pattern, with the options of the configuration.
     - `running`: those of `declared` that run in this process.
     - `relays`: the handlers of the outbox's relays.
     - `paths`: the publish path of each broker. `job_paths`: their wrappers for jobs, if the app has any.
@@ -49,6 +51,7 @@ class Services(msgspec.Struct, frozen=True, kw_only=True):
 
     app: AppDeclaration
     declared: Sequence[Declaration]
+    patterns: Sequence[Declaration]
     running: Sequence[Declaration]
     relays: Sequence[object]
     brokers: dict[str, Broker]
@@ -133,6 +136,11 @@ def make_services(
     return Services(
         app=app,
         declared=placed,
+        patterns=[
+            selection.apply_settings(declaration)
+            for declaration in placed
+            if facts_of(declaration.source).pattern is not None and selection.is_enabled(declaration)
+        ],
         running=running,
         relays=relay_handlers,
         brokers=brokers,

@@ -110,11 +110,10 @@ def _is_read_by_pattern(declaration: Declaration, services: Services) -> bool:
     The position of that group then tells what the other subscriber has handled.
     """
     group = _declared_group(declaration, services)
-    for other in services.declared:
-        pattern = facts_of(other.source).pattern
-        if pattern is not None and other.broker == declaration.broker and _declared_group(other, services) == group:
-            with suppress(re.error, TypeError):  # reported elsewhere
-                if re.fullmatch(pattern, declaration.name):
+    for other in services.patterns:
+        if other.broker == declaration.broker and _declared_group(other, services) == group:
+            with suppress(re.error):  # reported elsewhere
+                if re.fullmatch(str(facts_of(other.source).pattern), declaration.name):
                     return True
     return False
 

@@ -374,13 +374,22 @@ async def test_no_look_uses_up_a_limit_that_long_names_hide(
     await other.publish("", queue)
     await other.left(queue, 1)
     letters = await connection.dead_letters(queue)
-    for _ in range(3):
+    passive = Subscription(queue, "shop", source=RabbitQueue(queue, declare="passive"), dead_letter="unknown.dead")
+    for look in [letters.list, partial(connection.peek, passive)] * 2:
         if version_of(connection) >= (4, 3):
-            await letters.list()
+            await look()
         else:
             with pytest.raises(BrokerRefused, match="could delete its messages"):
-                await letters.list()
+                await look()
         await other.left(queue, 1)
+
+
+async def test_a_group_with_long_names_can_be_looked_into(connection: RabbitConnection) -> None:
+    name = new_name() + "n" * 60
+    async with member(connection, name, dead_letter=f"{name}.dead"):
+        pass
+    assert await send(connection, outgoing(name)) == [None]
+    assert len(await connection.peek(Subscription(name, "shop", dead_letter=f"{name}.dead"))) == 1
 
 
 async def test_a_queue_with_a_low_limit_is_read_if_we_store_its_dead_letters(
