@@ -110,13 +110,16 @@ newest: django
 	$(NEWEST) $(PYTEST) --broker=core tests/brokers/sqlite tests/features/own_tables tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
 	scripts/newest-servers $(ARGS)
 
+# These tests need the newer msgspec of the extra `asyncapi`.
+WITH_ASYNCAPI := tests/features/asyncapi tests/core/cli/test_cli_refused_apps.py::test_its_document_can_be_printed
+
 # Resolves all extras beside other packages. Then the tests of `make test-all` on the lowest versions that pyproject.toml
 # allows. With ARGS, those of AsyncAPI are left out.
 lowest: $(NEEDS)
 	scripts/other-venv lowest
 	.cache/lowest/bin/python scripts/beside.py
-	$(if $(ARGS),,PYTHONPATH=$(CURDIR)/.cache/lowest/asyncapi .cache/lowest/bin/python -m pytest -n 2 tests/features/asyncapi)
-	TEST_RELEASES_PYTHON=$(CURDIR)/$(PY) .cache/lowest/bin/python $(PYTEST) $(TEST_ALL) $(NOT_ELSEWHERE) --ignore tests/features/asyncapi $(ARGS)
+	$(if $(ARGS),,PYTHONPATH=$(CURDIR)/.cache/lowest/asyncapi .cache/lowest/bin/python -m pytest -n 2 $(WITH_ASYNCAPI))
+	TEST_RELEASES_PYTHON=$(CURDIR)/$(PY) .cache/lowest/bin/python $(PYTEST) $(TEST_ALL) $(NOT_ELSEWHERE) $(WITH_ASYNCAPI:%=--deselect %) --ignore tests/features/asyncapi $(ARGS)
 
 # Ten minutes for each of our parsers. ARGS='--seconds 20 --only journal' is shorter.
 fuzz: .venv/.test .venv/.fuzz

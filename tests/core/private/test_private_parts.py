@@ -13,8 +13,11 @@ from importlib.metadata import version
 from pathlib import Path
 from unittest import mock
 
+import pydantic
 import pytest
+from packaging.version import Version
 
+from streamfw.codec.private import PYDANTIC_VALIDATORS
 from streamfw.errors import BrokerRefused
 from streamfw.private import PrivateParts
 from streamfw.private.django import task_result_parts
@@ -48,7 +51,9 @@ def tables():
 
 
 async def test_the_installed_libraries_have_all_names():  # a connection of asyncmy needs a loop
-    assert [one.problem for one in tables() if one.problem] == []
+    lacking = [one for one in tables() if one.problem]
+    is_pydantic_old = Version(pydantic.VERSION) < Version("2.13")  # then such a message becomes a dead letter
+    assert lacking == ([PYDANTIC_VALIDATORS] if is_pydantic_old else [])
 
 
 def word(node):

@@ -13,8 +13,6 @@ from typing import Any
 import asyncpg
 import psycopg
 import pytest
-import sqlalchemy
-from packaging.version import Version
 from sqlalchemy import create_engine, event
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -221,11 +219,7 @@ async def test_a_message_for_the_outbox_costs_one_statement_without_rows_and_few
     assert len(set(calls)) <= 30, " ".join(dict.fromkeys(calls))
 
 
-# Before 2.0.18, SQLAlchemy itself cannot give asyncpg several hosts.
-DRIVERS_WITH_HOSTS = ["asyncpg", "psycopg"] if Version(sqlalchemy.__version__) >= Version("2.0.18") else ["psycopg"]
-
-
-@pytest.mark.parametrize("driver", DRIVERS_WITH_HOSTS)
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 @pytest.mark.parametrize("hosts", ["host={0}:{1}&host={0}:{1}", "host={0},{0}&port={1},{1}"])
 async def test_an_engine_with_several_hosts_costs_one_statement(url, database, driver, hosts):
     server = database.over_tcp()
