@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 import socket
 import ssl
@@ -174,15 +173,12 @@ async def test_a_frozen_node_answers_nothing_until_it_is_thawed(node: OwnRabbit)
 
 
 @alone
-@pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning")  # aiormq 6.9 leaves it to the collector
 async def test_the_server_closes_all_connections(node: OwnRabbit) -> None:
     made = Vhosts(node.facts, "closing").create()
     async with connected(node.facts.url) as first, connected(made.url) as second:
         assert node.close_all_connections() == 2
         await closed(first)
         await closed(second)
-    del first, second
-    gc.collect()
 
 
 def test_a_node_that_does_not_come_up_says_why(services_directory: Path) -> None:

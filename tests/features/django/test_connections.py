@@ -114,7 +114,9 @@ async def burst(app: App) -> tuple[int, ...]:
 
 def memory() -> int:
     gc.collect()
-    return tracemalloc.get_traced_memory()[0]
+    # Connections are counted apart. An open one of PyMySQL has a buffer of 128 KiB.
+    snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(False, "*/socket.py")])
+    return sum(trace.size for trace in snapshot.traces)
 
 
 async def main() -> None:
