@@ -61,6 +61,14 @@ class JobIds(NamedTuple):
     names: frozenset[str]
     check: Callable[[Outgoing, str], Awaitable[None]]
 
+    async def check_new_id(self, message: Outgoing, call_next: NextPublish) -> object:
+        """Check the id of a job if a middleware has changed it. With a used id, the job would never be handled."""
+        # A message that middleware has created itself has no `checked_id`, so nothing shows who has chosen its id.
+        if message.checked_id not in (message.message_id, "") and message.name in self.names:
+            await self.check(message, message.message_id)
+            message.checked_id = message.message_id
+        return await call_next(message)
+
 
 class Transmitter:
     """Sends the messages for one broker.
@@ -95,7 +103,6 @@ class Transmitter:
         self._blockages = Blockages()  # the names that refuse messages now
         self._check = check
         self._timed = timed
-        self._job_ids = job_ids
         self._in_flight = 0  # messages that wait for the broker's confirmation
         self._in_flight_bytes = 0  # their bodies, without those of the first `FEW_MESSAGES`
         self.published = 0  # messages that were accepted
@@ -103,8 +110,9 @@ class Transmitter:
         self.has_middleware = bool(middleware)
         # Middleware may store a message to send it later, so the check must come before the middleware. Without
         # middleware, `_send` does the check, which saves a call.
-        # After each of the user's layers, `_review_changes` looks at what that layer has replaced.
-        layers = [layer for user_layer in middleware for layer in (user_layer, self._review_changes)]
+        # Each of the user's layers is followed by those that look at what it has replaced.
+        reviews = [_convert_headers] if job_ids is None else [_convert_headers, job_ids.check_new_id]
+        layers = [layer for user_layer in middleware for layer in (user_layer, *reviews)]
         send = self._with_check(compose_publish(self._send, layers)) if middleware else self._send
         self.send: NextPublish = around(send)
 
@@ -122,24 +130,6 @@ class Transmitter:
             return send(message)
 
         return check_and_send
-
-    def _review_changes(self, message: Outgoing, call_next: NextPublish) -> Awaitable[object]:
-        """Repair the headers that a middleware has replaced, and check an id that it has given to a job.
-
-        A broker would fail on a plain mapping, and with it every other message that is sent in the same call. Headers
-        that were passed on from a received message are removed, if they would steer this one.
-        """
-        headers = cast("Headers | HeaderValues", message.headers)
-        if headers is not message.given_headers:
-            if not isinstance(headers, Headers):
-                message.headers = Headers(headers)
-            message.headers = without_added_steering(message)
-        job_ids = self._job_ids
-        # `checked_id` is empty in a message that middleware has made anew. Its id may be one that streamfw has chosen.
-        has_new_id = message.checked_id not in (message.message_id, "")
-        if has_new_id and job_ids is not None and message.name in job_ids.names:
-            return _send_unless_used(job_ids, message, call_next)
-        return call_next(message)
 
     async def _send(self, message: Outgoing) -> None:
         """Send one message to its sink, and record the result for the counters and for health.
@@ -291,8 +281,13 @@ class Transmitter:
         self._reachability.record_publish_error(error)
 
 
-async def _send_unless_used(job_ids: JobIds, message: Outgoing, call_next: NextPublish) -> object:
-    """Pass on the message of a job. Raises `Duplicate` if its id is used up, because it would never be handled."""
-    await job_ids.check(message, message.message_id)
-    message.checked_id = message.message_id
-    return await call_next(message)
+def _convert_headers(message: Outgoing, call_next: NextPublish) -> Awaitable[object]:
+    """Convert headers that a middleware has replaced by a plain mapping. A broker would fail on such a mapping, and
+    with it every other message that is sent in the same call. Remove what it has passed on from a received message, if
+    that would steer this one."""
+    headers = cast("Headers | HeaderValues", message.headers)
+    if headers is not message.given_headers:
+        if not isinstance(headers, Headers):
+            message.headers = Headers(headers)
+        message.headers = without_added_steering(message)
+    return call_next(message)
