@@ -15,7 +15,13 @@ from datetime import datetime
 from typing import ClassVar, Final
 
 import msgspec
-from aiokafka.errors import BrokerResponseError, GroupIdNotFound, NonEmptyGroup, UnknownMemberIdError
+from aiokafka.errors import (
+    BrokerResponseError,
+    GroupIdNotFound,
+    NonEmptyGroup,
+    RebalanceInProgressError,
+    UnknownMemberIdError,
+)
 from aiokafka.protocol.admin import DeleteGroupsRequest
 from aiokafka.protocol.api import Request, RequestStruct, Response
 from aiokafka.protocol.types import Array, Int16, Int32, Schema, String
@@ -149,6 +155,11 @@ async def _check_no_members(cluster: Cluster, group: str, may_create: bool) -> N
         raise _has_members_error(
             group, f"it has {len(members)} running member{'' if len(members) == 1 else 's'} ({clients})"
         )
+
+
+def is_refused_for_members(error: BrokerError) -> bool:
+    """Return whether a commit from outside has failed because the group has members."""
+    return isinstance(error.__cause__, UnknownMemberIdError | RebalanceInProgressError)
 
 
 def _has_members_error(group: str, reason: str) -> BrokerRefused:

@@ -25,7 +25,7 @@ from functools import partial
 from hashlib import sha256
 
 from aiokafka import TopicPartition
-from aiokafka.errors import KafkaError, RebalanceInProgressError, UnknownMemberIdError
+from aiokafka.errors import KafkaError
 
 from streamfw.broker import Position, Subscription
 from streamfw.brokerkit.shared.handover import merge_progress
@@ -35,7 +35,7 @@ from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.message import Outgoing
 from streamfw.util.cancellation import to_its_end
 from streamfw_kafka.admin.cluster import Cluster
-from streamfw_kafka.admin.groups import resolve_position
+from streamfw_kafka.admin.groups import is_refused_for_members, resolve_position
 from streamfw_kafka.admin.mirrors import FORGOTTEN_AT, progress_of_commit, read_mirrors, retire_mirrors
 from streamfw_kafka.admin.topic_id import fetch_full_id, fetch_topic_id, is_recreated
 from streamfw_kafka.errors import DRIVER_ERRORS, translate_error
@@ -189,8 +189,7 @@ class GroupJoiner:
         try:
             await self.cluster.commit(group, {tp: (offset, text) for tp, offset in offsets.items()})
         except BrokerError as error:
-            # These two errors mean that the group has members, and so accepts no commit from outside.
-            if not isinstance(error.__cause__, UnknownMemberIdError | RebalanceInProgressError):
+            if not is_refused_for_members(error):
                 raise
             if self.topic.start != EARLIEST and await self._uncommitted_partitions():
                 return "the group has members, so Kafka stores no position for it until this subscriber starts"

@@ -10,14 +10,14 @@ from __future__ import annotations
 import logging
 import shlex
 
-from aiokafka.errors import GroupAuthorizationFailedError, RebalanceInProgressError, UnknownMemberIdError
+from aiokafka.errors import GroupAuthorizationFailedError
 
 from streamfw.broker import Subscription
 from streamfw.config.command_urls import with_broker_url
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.group_status import has_members_reading
-from streamfw_kafka.admin.groups import partitions_of
+from streamfw_kafka.admin.groups import is_refused_for_members, partitions_of
 
 log = logging.getLogger("streamfw.kafka")
 
@@ -54,7 +54,7 @@ async def continue_former_group(cluster: Cluster, subscription: Subscription, ad
     try:
         await cluster.commit(subscription.group, commits)
     except BrokerError as error:
-        if isinstance(error.__cause__, UnknownMemberIdError | RebalanceInProgressError):
+        if is_refused_for_members(error):
             return  # Another process has copied them, and has joined the group since.
         raise
     log.info("%r: goes on at the position of the group %r", subscription, former_group)
