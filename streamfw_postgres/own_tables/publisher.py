@@ -6,6 +6,7 @@ a value, the rows are split in halves and sent again until the bad row is alone.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
@@ -127,10 +128,17 @@ class TablePublisher:
                     connection, builder, batch[half:]
                 )
             places = [row.place for row in batch]
-            if has_marks and not error.transient and not _is_row_refusal(error):
+            # A refusal of the user's table stays as it is, so that a relay with that right can take over.
+            concerns_marks = has_marks and (not self._has_checked_inbox or _names_inbox(error))
+            if concerns_marks and not error.transient and not _is_row_refusal(error):
                 return dict.fromkeys(places, BrokerRefused(describe_refusal(error)))
             return dict.fromkeys(places, error)
         return {}
+
+
+def _names_inbox(error: BrokerError) -> bool:
+    """Return whether the server's text names the inbox's table. A denied right has no field for its table."""
+    return re.search(r"\binbox\b", str(error.__cause__)) is not None
 
 
 def _is_row_refusal(error: BrokerError) -> bool:

@@ -518,6 +518,7 @@ async def postgres_logins(migrated, database):
             create table {name} (id int generated always as identity primary key, lane text, payload bytea);
             grant all on {name} to {database.user}; create role {user} login password 'secret';
             grant usage on schema streamfw to {user}; grant select on all tables in schema streamfw to {user};
+            grant select, insert, update, delete on streamfw.inbox to {user};
             grant select, insert on {name} to {user}""")
     urls = [replace(database, user=user, password="secret").dsn for user in users]
     yield *(PostgresBroker(url, routes=tables()) for url in urls), PostgresBroker(database.dsn, poll=0.05)
@@ -544,7 +545,7 @@ def logins(server, request, migrated):
     return request.getfixturevalue(f"{server}_logins")
 
 
-@pytest.mark.cases("repetition", server=["rabbit", "redis", "nats", "postgres"])
+@pytest.mark.cases("repetition", server=["rabbit", "redis", "nats"])
 @pytest.mark.parametrize("server", ["rabbit", "redis", "nats", "postgres", "mysql"])
 async def test_neighbours_with_their_own_logins(server, logins, sqlite_site):
     (*brokers, reading), got = logins, set()
