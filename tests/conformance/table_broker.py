@@ -30,6 +30,7 @@ from streamfw.brokerkit import (
     dead_letter_headers,
     ended,
 )
+from streamfw.brokerkit.suspects import MAX_CRASHES_ALONE
 
 BUGS = (
     "no redelivery",
@@ -293,7 +294,7 @@ class TableSource(Source):
         ).fetchone()
         lane = None if self._subscription.ordered_by is None else (key,)
         delivery = Row(**_fields(name, key, content), attempt=attempt, lane=lane, row=row)
-        if deaths >= 2 and attempt > (self._subscription.attempts or attempt):
+        if self._is_condemned(deaths, attempt):
             self._bury(sql, delivery)
             return None
         if lane:
@@ -305,6 +306,12 @@ class TableSource(Source):
             self._suspect = row
         self._out[row] = delivery
         return delivery
+
+    def _is_condemned(self, deaths, attempt):
+        """Only the first death can have been beside other messages."""
+        if self._subscription.attempts is None:
+            return deaths > MAX_CRASHES_ALONE and self._subscription.dead_letter is not None
+        return deaths >= 2 and attempt > self._subscription.attempts
 
     def _bury(self, sql, delivery):
         sql("delete from messages where id = ?", (delivery.row,))

@@ -8,6 +8,7 @@ from streamfw import App, Limit, Message, subscriber
 from streamfw.administration.unstarted import read_blocked_by_key
 from streamfw.contracts.administration import Administration
 from streamfw.contracts.limits import NamedLimit
+from streamfw.observe.diagnosis import SLOW_CLAUSE_START
 from tests.helpers import eventually, pumps_of
 
 LOCKS = NamedLimit(1, by="key", shared=True, name="locks")
@@ -86,7 +87,8 @@ async def test_waiters_stay_rows_with_an_age_and_a_place(work, queue, unique):
         assert (status.waiting, status.delayed, status.in_work) == (11, 0, int(queue == "a"))
         assert status.oldest > 0
         assert not due, "a wait for a lock is no stall"
-        assert (diagnosis.state, diagnosis.reason) == ("limited", "messages wait for the lock 'k'")
+        reason = diagnosis.reason.partition(SLOW_CLAUSE_START)[0]  # on a slow machine, it also names the holder
+        assert (diagnosis.state, reason) == ("limited", "messages wait for the lock 'k'")
         await eventually(lambda: len(work.begun) == 14)
         assert work.begun[3:] == ["urgent", *range(10)]
         assert sum(pump.counters.fetched for pump in pumps_of(app)) == 14
@@ -199,7 +201,7 @@ async def test_a_queue_whose_worker_was_busy_at_its_turn_gets_the_lock(url, pref
             taken.clear()
             await taken.wait()
 
-    async with App(rival, busy, broker=url).running() as app:
+    async with App(rival, busy, name="default", broker=url).running() as app:
         await app.publish_many("rival", range(2000), key_of=lambda _: "k")
         await app.publish_many("busy", ["plain"] * 20)
         await eventually(lambda: begun)

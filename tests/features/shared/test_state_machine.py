@@ -213,9 +213,9 @@ class Trial:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seeds", [range(60), pytest.param(range(60, 1500), marks=pytest.mark.repetition)])
-def test_it_agrees_with_the_model(seeds):
-    for seed in seeds:
+@pytest.mark.parametrize("first", [0, *(pytest.param(n, marks=pytest.mark.repetition) for n in range(60, 1500, 60))])
+def test_it_agrees_with_the_model(first):
+    for seed in range(first, first + 60):
         trial = Trial(seed)
         trial.play(250)
         while trial.open:

@@ -190,7 +190,7 @@ def with_an_ordinary_subscriber(shop):
         await shop.ship(number, "acme")
 
     router = Router()
-    router.subscriber(shop.name("acme"), **shop.options)(ship)
+    router.subscriber(shop.name("acme"), ordered_by="key" if shop.cell.ordered else None, **shop.options)(ship)
     return shop.new_app(router)
 
 

@@ -55,7 +55,15 @@ async def test_transactional_handlers_and_the_log_follow_the_address():
         await old.execute("create table sale (id int, serial serial primary key)")
         await servers.configure(sync_slots=True)
         db = PostgresBroker(old.facts.at(proxy.host, proxy.port).dsn, auto_migrate=True, poll=0.1)
-        app = App(raw, blocking, only_publish, changed, brokers={"default": "memory://", "db": db}, outbox=Outbox("db"))
+        app = App(
+            raw,
+            blocking,
+            only_publish,
+            changed,
+            name="shop",
+            brokers={"default": "memory://", "db": db},
+            outbox=Outbox("db"),
+        )
         async with app.running():
             await sell(old, 1)
             await servers.slots_synced()

@@ -45,7 +45,7 @@ async def test_an_app_outlasts_a_wrong_file(database15, tmp_path, subscribes, fa
 
     url = replace(database15, tls=ca, host="127.0.0.1").dsn
     broker = PostgresBroker(url, password_file=str(password), auto_migrate=True)
-    async with App(*[handle][:subscribes], broker=broker).running() as app:
+    async with App(*[handle][:subscribes], name="shop", broker=broker).running() as app:
         right = file.read_text()
         await app.publish("orders", 1)
         await eventually(lambda: len(seen) == subscribes)
