@@ -13,6 +13,7 @@ import psutil
 
 from streamfw.administration import Administration
 from streamfw.brokerkit.leases.term import term_of
+from streamfw.errors import BrokerUnavailable
 from tests.features.dashboard.kit import visiting
 
 from . import excuses, oracle
@@ -398,11 +399,19 @@ class Scenario:
             self.ledger.note("give up", *self.missing())
         await self.until("all messages", self._done, 0.5 if self.case.event == "failing" else _TICK)
 
+    async def _resumes_late_group(self):
+        """On a busy machine, the short timeouts of a case can end a resume. The subscriber then stays paused."""
+        try:
+            await self.late.app.resume(self.late.handler)
+        except BrokerUnavailable:
+            return False
+        return True
+
     async def _finish(self):
         case, ledger = self.case, self.ledger
         await self.give_up()
         if self.late:
-            await self.late.app.resume(self.late.handler)
+            await self.until("the late group's resume", self._resumes_late_group)
         await self.until("the neighbours", lambda: not any(map(self.missing, oracle.groups_of(case))))
         if case.jobs != "none":
             await self.reaches(self._records_are_right, 0.3)

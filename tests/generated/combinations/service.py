@@ -271,6 +271,8 @@ class Service:
             "backoff": Backoff(first=0.2, max=1),
             "on_error": {Hopeless: DeadLetter},
         }
+        if case.queue == "own":  # every database of a case has that table
+            options["broker"] = "default"
         commit = SharedCommit(4) if case.commit == "shared" else None
         more = {"max_age": 10 * LONG} if case.expiry == "max_age" else {}
         if case.has("failover") and case.on_postgres:  # so that a few messages are a backlog
