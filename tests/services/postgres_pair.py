@@ -39,6 +39,12 @@ BEFORE_UPGRADE = Kind("postgres17", lambda _: Path(_PROGRAMS_OF_17)) if _PROGRAM
 ``scripts/newest-servers postgres`` sets the variable to conda-forge's Postgres 17.
 """
 
+# The target of an upgrade needs lz4 if a column uses it, and the embedded server has none. So the old one chooses none.
+_WITHOUT_LZ4 = """
+create function without_lz4() returns event_trigger language plpgsql security definer as
+  $$ begin update pg_catalog.pg_attribute set attcompression = '' where attcompression = 'l'; end $$;
+create event trigger without_lz4 on ddl_command_end when tag in ('ALTER TABLE') execute function without_lz4();
+"""
 PHYSICAL_SLOT = "standby"
 _PATIENCE = 60
 
@@ -341,6 +347,8 @@ async def pair(kind: Kind = NEWEST, *, settings: Mapping[str, str] | None = None
     with ExitStack() as stack:
         primary = await asyncio.to_thread(stack.enter_context, own(kind, directory, settings=settings))
         await primary.facts.administer(f"alter role postgres password '{cheap_verifier(primary.facts.password)}'")
+        if kind is BEFORE_UPGRADE and kind is not NEWEST:
+            await primary.facts.administer(_WITHOUT_LZ4)
         servers = Pair(primary, await asyncio.to_thread(stack.enter_context, primary.standby()))
         stack.callback(servers.standby.own.crash)
         stack.callback(servers.primary.own.crash)

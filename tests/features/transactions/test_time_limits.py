@@ -139,7 +139,7 @@ async def test_a_limit_of_a_mysql_server(impatient, kind, in_store):
                 await access.write(number)
 
             async with site.subscriber(kind, work, attempts=1) as (handler, _):
-                await site.handled(App(handler, broker=site.with_options()), [1])
+                await site.handled(App(handler, name="default", broker=site.with_options()), [1])
             assert site.sales() == [1]
             return
         await assert_fails_twice(site, kind, in_store, f"{limit}=2 s", 2.5, engine_options={"pool_pre_ping": True})

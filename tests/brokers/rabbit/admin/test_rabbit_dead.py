@@ -565,7 +565,7 @@ async def test_a_refused_declaration_does_not_make_another_clients_queue_ours(
 async def test_a_queue_whose_name_is_too_long_for_an_exchange_is_listed(
     connection: RabbitConnection, other: Raw
 ) -> None:
-    dead = await other.declare(new_name().ljust(123, "x"))
+    dead = await other.declare(new_name().ljust(123, "x"), delivery_limit=HIGH_DELIVERY_LIMIT)
     await other.publish("", dead)
     assert len(await (await connection.dead_letters(dead)).list()) == 1
 
