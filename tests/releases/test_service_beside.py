@@ -223,6 +223,7 @@ def variables_for(kind, name, database, request):
     return variables
 
 
+@pytest.mark.cases("repetition", creator="today")
 @pytest.mark.parametrize("creator", ["release", "today"])
 @pytest.mark.parametrize("kind", ["postgres", "kafka", "rabbit"])
 def test_a_deploy_and_its_rollback(release, kind, creator, database, request, tmp_path):
