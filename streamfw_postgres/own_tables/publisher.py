@@ -128,17 +128,21 @@ class TablePublisher:
                     connection, builder, batch[half:]
                 )
             places = [row.place for row in batch]
-            # A refusal of the user's table stays as it is, so that a relay with that right can take over.
-            concerns_marks = has_marks and (not self._has_checked_inbox or _names_inbox(error))
-            if concerns_marks and not error.transient and not _is_row_refusal(error):
+            if has_marks and self._refuses_marks(error):
                 return dict.fromkeys(places, BrokerRefused(describe_refusal(error)))
             return dict.fromkeys(places, error)
         return {}
 
+    def _refuses_marks(self, error: BrokerError) -> bool:
+        """Return whether an insert has failed at the inbox's table, and not at the user's.
 
-def _names_inbox(error: BrokerError) -> bool:
-    """Return whether the server's text names the inbox's table. A denied right has no field for its table."""
-    return re.search(r"\binbox\b", str(error.__cause__)) is not None
+        A refusal of the user's table must stay as it is, so that a relay with that right can take over.
+        """
+        if error.transient or _is_row_refusal(error):
+            return False
+        if not self._has_checked_inbox:  # the test query has failed
+            return True
+        return re.search(r"\binbox\b", str(error.__cause__)) is not None  # a denied right has no field for its table
 
 
 def _is_row_refusal(error: BrokerError) -> bool:
