@@ -220,7 +220,11 @@ class Service:
 
     def _limit(self):
         rate = Limit(RATE, per=PER, **(self._db if self.case.source in ("rabbit", "stream") else {}))
-        return {"running": Limit(RUNNING), "rate": rate, "key": Limit(1, by="key")}.get(self.case.limit)
+        # The subscriptions of a template can share a limit only in a database. A case has just one of them.
+        lacks_database = self.case.source in ("kafka", "rabbit") and not self._has_store
+        apart = {"shared": False} if self.case.has_template and lacks_database else {}
+        limits = {"running": Limit(RUNNING, **apart), "rate": rate, "key": Limit(1, by="key", **apart)}
+        return limits.get(self.case.limit)
 
     def _outbox(self):
         if not self.case.relayed or self.role == LATE:
