@@ -40,7 +40,9 @@ async def refuse_harmful_look(supervisor: ConnectionSupervisor, queue: str, dead
     try:
         arguments = await _read_quorum_arguments(supervisor, queue)
     except _ReplyCutOff:
-        if await _has_our_dead_letters(supervisor, queue, dead_letter) or await is_kept_name(supervisor, queue):
+        # Only a queue that streamfw has declared is known to have the subscriber's dead letter exchange.
+        has_our_dead_letters = dead_letter is not None and await is_group_queue(supervisor, queue)
+        if has_our_dead_letters or await is_kept_name(supervisor, queue):
             return
         limit_text = "a quorum queue's delivery limit, which the server cannot tell for such long names"
         raise _refusal(queue, limit_text) from None
@@ -53,13 +55,6 @@ async def refuse_harmful_look(supervisor: ConnectionSupervisor, queue: str, dead
     if isinstance(exchange, str) and exchange and (exchange == dead_letter or await is_kept_name(supervisor, exchange)):
         return  # a message beyond the limit becomes a dead letter, in a place that the user or streamfw has chosen
     raise _refusal(queue, f"its delivery limit of {limit}")
-
-
-async def _has_our_dead_letters(supervisor: ConnectionSupervisor, queue: str, dead_letter: str | None) -> bool:
-    """Return whether streamfw has declared a subscriber's queue with dead letters. A passive subscriber has not."""
-    if dead_letter is None:
-        return False
-    return await is_group_queue(supervisor, queue) or await is_kept_name(supervisor, dead_letter)
 
 
 def _refusal(queue: str, limit: str) -> BrokerRefused:

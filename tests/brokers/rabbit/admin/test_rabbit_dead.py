@@ -374,7 +374,8 @@ async def test_no_look_uses_up_a_limit_that_long_names_hide(
     await other.publish("", queue)
     await other.left(queue, 1)
     letters = await connection.dead_letters(queue)
-    passive = Subscription(queue, "shop", source=RabbitQueue(queue, declare="passive"), dead_letter="unknown.dead")
+    async with kept(connection, other, 0) as dead:  # of another subscriber
+        passive = Subscription(queue, "shop", source=RabbitQueue(queue, declare="passive"), dead_letter=dead)
     for look in [letters.list, partial(connection.peek, passive)] * 2:
         if version_of(connection) >= (4, 3):
             await look()
