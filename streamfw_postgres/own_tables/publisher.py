@@ -129,15 +129,14 @@ class TablePublisher:
                 )
             places = [row.place for row in batch]
             if has_marks and self._refuses_marks(error):
-                return dict.fromkeys(places, BrokerRefused(describe_refusal(error)))
+                refusal = BrokerRefused(describe_refusal(error))
+                refusal.of_rights = error.of_rights  # so that a relay with that right can take over
+                return dict.fromkeys(places, refusal)
             return dict.fromkeys(places, error)
         return {}
 
     def _refuses_marks(self, error: BrokerError) -> bool:
-        """Return whether an insert has failed at the inbox's table, and not at the user's.
-
-        A refusal of the user's table must stay as it is, so that a relay with that right can take over.
-        """
+        """Return whether an insert has failed at the inbox's table, and not at the user's."""
         if error.transient or _is_row_refusal(error):
             return False
         if not self._has_checked_inbox:  # the test query has failed

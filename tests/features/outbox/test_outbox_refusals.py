@@ -17,6 +17,7 @@ from streamfw.contracts.store.relays import RelayStore
 from streamfw.errors import Blocked, BrokerRefused, BrokerUnavailable, Rejected, Unavailable, Unroutable
 from streamfw.errors.publishes import lacks_right, with_cause
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
+from streamfw.message import SEND_HEADER, STAMP_HEADER, Headers
 from streamfw.outbox import Outbox, leftovers, refusals, relay, set_aside_queues
 from streamfw.outbox.outbox import destination_of
 from streamfw.outbox.routing import RowRouter
@@ -567,6 +568,17 @@ async def test_neighbours_with_their_own_logins(server, logins, sqlite_site):
         assert not await dead_letters(apps[0])
         (refusal,) = await apps[0].forward([Outgoing(name="b", body=b"1", message_id="1")])
         assert lacks_right(refusal), refusal
+
+
+@pytest.mark.postgres
+async def test_a_login_that_may_not_write_marks_lacks_a_right(postgres_logins, database):
+    """That lets a neighbour's relay take the message."""
+    await database.administer(f"revoke insert on streamfw.inbox from {database.database}_a")
+    stamped = Outgoing(name="a", body=b"1", message_id="1", headers=Headers({STAMP_HEADER: "1", SEND_HEADER: "2"}))
+    async with App(broker=postgres_logins[0]).running() as app:
+        (refusal,) = await app.forward([stamped])
+    assert "the inbox's table" in str(refusal)
+    assert lacks_right(refusal)
 
 
 @pytest.mark.parametrize("server", ["rabbit", pytest.param("kafka", marks=pytest.mark.repetition)])
