@@ -52,6 +52,8 @@ process which handled the message was killed, was suspended or lost a lease at a
   dependencies. The cause is unknown.
 - On an overloaded machine, a random service can lose a lease of 3 s and repeat its messages, which fails its round.
   This was seen on Postgres, MySQL and NATS. The overload is the likely cause, but that is not proved.
+- On an overloaded machine, RabbitMQ once took over 3 s to answer. A random service with a short `stall_timeout`
+  reported a stall, which fails its round. It lost no message.
 - On an overloaded machine, a process with 500 subscribers on Postgres once paused for up to 16 s, for an unknown cause.
   It handled all messages, but its stop did not release all leases in time, and left them to expire.
 - A stop does not handle a log's message that is already waiting for its `limit=`. If the group stores only one
