@@ -13,6 +13,7 @@ import asyncio
 import difflib
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
+from functools import lru_cache
 from typing import Final, Protocol, TypeAlias, runtime_checkable
 
 import msgspec
@@ -38,6 +39,7 @@ from .left_behind import (
 )
 
 _STORE_TIMEOUT_SECONDS: Final = 10.0
+_LEAST_SIMILARITY: Final = 0.7  # of a misspelt name, from 0 to 1
 _NameAndGroup: TypeAlias = tuple[str, str]
 
 
@@ -197,7 +199,8 @@ async def read_depths(
     left_behind |= await _left_at_former_names(connection, place, former)
     # Choose what `only_subscribed` shows.
     shown = _queues_of_app(place, queues, former) | set(left_behind)
-    shown |= _unread_queues(place, queues, shown, all_unread)
+    if only_subscribed:
+        shown |= await _unread_queues(place, queues, shown, all_unread)
     dead_letter_names = {subscription.listed_at for subscription in place.subscriptions} | {
         f"{queue.name}.dead" for queue in former
     }
@@ -263,16 +266,32 @@ def _is_outbox(queue: QueueStatus, place: Place) -> bool:
     return common in place.outboxes and not _has_dead_suffix(queue)
 
 
-def _unread_queues(
+async def _unread_queues(
     place: Place, queues: Sequence[QueueStatus], shown: Set[_NameAndGroup], all_unread: bool
 ) -> set[_NameAndGroup]:
     """Return the queues without a group whose names look like a misspelling of a known one, or all of them."""
     if place.repeated:
         return set()
-    known_names = {name for name, _ in shown} | {queue.name for queue in queues if queue.group}
+    known_names = frozenset({name for name, _ in shown} | {queue.name for queue in queues if queue.group})
     unread = [queue.name for queue in queues if not queue.group and not _has_dead_suffix(queue)]
-    # 0.7 is the least similarity of a misspelling.
-    return {(name, "") for name in unread if all_unread or difflib.get_close_matches(name, known_names, 1, 0.7)}
+    chosen = set()
+    for name in unread:
+        if all_unread or _is_misspelling(name, known_names):
+            chosen.add((name, ""))
+        # A shared broker has hundreds of names, and a dashboard may run in the event loop of an app's subscribers.
+        await asyncio.sleep(0)
+    return chosen
+
+
+@lru_cache(maxsize=10_000)  # A dashboard asks at each reading, and the names seldom change.
+def _is_misspelling(name: str, known_names: frozenset[str]) -> bool:
+    """Return whether a name is similar to a known one. Unlike ``get_close_matches``, it stops at the first."""
+    matcher = difflib.SequenceMatcher(b=name)
+    for known_name in known_names:
+        matcher.set_seq1(known_name)
+        if matcher.quick_ratio() >= _LEAST_SIMILARITY and matcher.ratio() >= _LEAST_SIMILARITY:
+            return True
+    return False
 
 
 async def _read_pauses(connection: Connection, place: Place) -> Sequence[GroupPause]:
