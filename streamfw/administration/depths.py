@@ -13,7 +13,7 @@ import asyncio
 import difflib
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final, Protocol, TypeAlias, runtime_checkable
 
 import msgspec
@@ -274,16 +274,22 @@ async def _unread_queues(
         return set()
     known_names = frozenset({name for name, _ in shown} | {queue.name for queue in queues if queue.group})
     unread = [queue.name for queue in queues if not queue.group and not _has_dead_suffix(queue)]
+    is_misspelling = _misspelling_test(known_names)
     chosen = set()
     for name in unread:
-        if all_unread or _is_misspelling(name, known_names):
+        if all_unread or is_misspelling(name):
             chosen.add((name, ""))
         # A shared broker has hundreds of names, and a dashboard may run in the event loop of an app's subscribers.
         await asyncio.sleep(0)
     return chosen
 
 
-@lru_cache(maxsize=10_000)  # A dashboard asks at each reading, and the names seldom change.
+@lru_cache(maxsize=8)  # enough for the brokers of an app; outdated sets of names must not pile up
+def _misspelling_test(known_names: frozenset[str]) -> Callable[[str], bool]:
+    """Return `_is_misspelling` with a memory. A dashboard asks at each reading, and the names seldom change."""
+    return lru_cache(maxsize=10_000)(partial(_is_misspelling, known_names=known_names))
+
+
 def _is_misspelling(name: str, known_names: frozenset[str]) -> bool:
     """Return whether a name is similar to a known one. Unlike ``get_close_matches``, it stops at the first."""
     matcher = difflib.SequenceMatcher(b=name)
