@@ -28,6 +28,7 @@ from tests.services.array_types import remembering_array_types
 from tests.virtual_time import VirtualLoop
 
 pytest_plugins = [
+    "tests.durations",
     "tests.first_collector",
     "tests.frozen",
     "tests.leaked_connections",
