@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from . import records
-from .planting import plant
+from .planting import Trees, plant
+from .planting_sql import plant_sql
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -37,6 +38,16 @@ def copy_files(folder, copy):
             path.unlink()
             changed.append(name)
     return changed
+
+
+def plant_sample(copy, seed, count):
+    """Plant a third of the mutants in SQL, and describe all."""
+    trees = Trees()
+    mutants = plant(copy, trees, seed, count - count // 3)
+    mutants += plant_sql(copy, trees, seed, range(len(mutants), count))
+    trees.write()
+    shutil.copy(ROOT / "tests/mutants/planted.py", copy)
+    return mutants
 
 
 def run_pytest(copy, plugin, *arguments):
@@ -73,7 +84,7 @@ def main():
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
     parser.add_argument("paths", nargs="*", type=path_in_tests, help="run only these tests, such as the changed ones")
     parser.add_argument("--seed", type=int, default=1, help="chooses the sample (default: 1)")
-    parser.add_argument("--count", type=positive, help="mutants of a new sample (default: 100)")
+    parser.add_argument("--count", type=positive, help="mutants of a new sample (default: 150)")
     parser.add_argument("--first", type=positive, default=sys.maxsize, help="try only so many; the rest stay unseen")
     parser.add_argument("--seconds", type=positive, default=60, help="for the tests of each mutant (default: 60)")
     parser.add_argument("--workers", type=positive, default=6, help="processes (default: 6)")
@@ -90,8 +101,7 @@ def main():
             records.forget_files(state, changed)
     else:
         copy_files(".", copy)
-        shutil.copy(ROOT / "tests/mutants/planted.py", copy)
-        (state / "mutants.json").write_text(json.dumps(plant(copy, given.seed, given.count or 100)))
+        (state / "mutants.json").write_text(json.dumps(plant_sample(copy, given.seed, given.count or 150)))
 
     reached_by_all = state / "reached-by-all"
     covers_all = reached_by_all.exists() or not given.paths

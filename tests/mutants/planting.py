@@ -128,13 +128,23 @@ class Planter(ast.NodeTransformer):
         return node
 
 
-def plant(root, seed, count, areas=GUARANTEES):
-    """Rewrite the source under `root`, and describe the mutants. The areas take turns."""
-    trees = {}
+class Trees(dict):
+    """The syntax tree of each file that is being changed."""
+
+    def __missing__(self, path):
+        self[path] = ast.parse(path.read_text())
+        return self[path]
+
+    def write(self):
+        for path, tree in self.items():
+            path.write_text(ast.unparse(tree))
+
+
+def plant(root, trees, seed, count, areas=GUARANTEES):
+    """Change the syntax trees, which `trees` has by path, and describe the mutants. The areas take turns."""
     candidates = defaultdict(list)
     for area, patterns in areas.items():
         for path in sorted({path for pattern in patterns for path in root.glob(pattern)} - trees.keys()):
-            trees[path] = ast.parse(path.read_text())
             for node in behaviour_in(trees[path]):
                 candidates[area] += [(path, node, *mutant) for mutant in mutants_of(node)]
         random.Random(seed).shuffle(candidates[area])
@@ -148,6 +158,6 @@ def plant(root, seed, count, areas=GUARANTEES):
         if isinstance(node, ast.expr):
             change += f"  ->  {ast.unparse(replacement)}"
         mutants.append(f"{path.relative_to(root)}:{node.lineno}: {kind}: {change}")
-    for path, tree in trees.items():
-        path.write_text(ast.unparse(planter.visit(tree)))
+    for tree in trees.values():
+        planter.visit(tree)
     return mutants
