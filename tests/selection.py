@@ -22,7 +22,7 @@ SERVERS = {  # each server's marker, and the value of BROKER that installs it
     "nats": "nats",
 }
 BROKERS = ("core", *dict.fromkeys(SERVERS.values()), "mixed")
-COMMANDS = ("test", "test-rest", "matrix", "browser")
+COMMANDS = ("test", "test-rest", "programs", "matrix", "browser")
 
 _OTHER_NAMES = {  # parameters that stand for servers
     "database": ["postgres"],
@@ -55,6 +55,8 @@ def command_of(item: pytest.Item) -> str:
     markers = _markers(item)
     if "browser" in markers:
         return "browser"
+    if _folders_of(item.path)[:1] == ("programs",):
+        return "test" if "slice" in markers else "programs"
     if "long" in markers:
         return "matrix"
     if "repetition" in markers:
