@@ -18,8 +18,6 @@ from __future__ import annotations
 import linecache
 from codecs import BOM_UTF8
 from collections.abc import Callable
-from functools import lru_cache
-from types import CodeType, FunctionType
 from typing import Any
 
 from streamfw.codec import JsonDecoder, KeyedDecoder, undecoded
@@ -70,15 +68,9 @@ def generate_call(reader: ParameterReader, body: BodyDecoding, *, by_keyword: bo
     filename = f"<call of {reader.where}>"
     # Tracebacks then show the lines. The entry is (size, no modification time, lines, name).
     linecache.cache[filename] = (len(source_code), None, source_code.splitlines(True), filename)
-    return FunctionType(_code_of_call(source_code).replace(co_filename=filename), reader.names)
-
-
-@lru_cache(maxsize=1024)
-def _code_of_call(source_code: str) -> CodeType:
-    """Return the code of the function ``call``. Most handlers have the same source, and compiling it is slow."""
-    names: dict[str, FunctionType] = {}
-    exec(source_code, {}, names)
-    return names["call"].__code__
+    exec(compile(source_code, filename, "exec"), reader.names)
+    call: Call = reader.names.pop("call")
+    return call
 
 
 def _decoding_lines(reader: ParameterReader, decode: Callable[[Any], Any]) -> list[str]:
