@@ -20,6 +20,7 @@ from typing import Annotated, Final, get_args, get_origin
 import msgspec
 
 from streamfw.codec import pydantic_bodies
+from streamfw.codec.standard_types import is_standard_type
 from streamfw.codec.type_hints import union_members
 from streamfw.message import Message
 
@@ -90,22 +91,27 @@ class SchemaRegistry:
         """Return the schema that pydantic or msgspec generates, with its definitions moved into `definitions`."""
         pydantic_use = pydantic_bodies.find_pydantic_parts(annotation)
         if pydantic_use is not None and not pydantic_use.msgspec_parts:
-            # Describe ``list[annotation]`` and take its items, because pydantic would inline a top-level model instead
-            # of giving it a definition.
-            adapter = pydantic_bodies.type_adapter(types.GenericAlias(list, annotation))
-            list_schema = adapter.json_schema(
-                by_alias=True, schema_generator=pydantic_generator(), mode="serialization" if sent else "validation"
-            )
-            return self._share_definitions(list_schema["items"], list_schema.get("$defs", {}), sent)
+            return self._generate_by_pydantic(annotation, sent)
         schema = msgspec.json.schema(annotation, schema_hook=partial(self._schema_of_custom_type, sent))
         refine(annotation, schema)
         return self._share_definitions(schema, schema.get("$defs", {}), sent)
 
+    def _generate_by_pydantic(self, annotation: object, sent: bool) -> Json:
+        # Describe ``list[annotation]`` and take its items, because pydantic would inline a top-level model instead of
+        # giving it a definition.
+        adapter = pydantic_bodies.type_adapter(types.GenericAlias(list, annotation))
+        list_schema = adapter.json_schema(
+            by_alias=True, schema_generator=pydantic_generator(), mode="serialization" if sent else "validation"
+        )
+        return self._share_definitions(list_schema["items"], list_schema.get("$defs", {}), sent)
+
     def _schema_of_custom_type(self, sent: bool, cls: type) -> Json:
         """Describe a class that msgspec does not know, as its ``schema_hook``.
 
-        Only pydantic's classes and `object` have a schema. Raises `TypeError` for any other class.
+        Only `object` and the classes that pydantic knows have a schema. Raises `TypeError` for any other class.
         """
+        if is_standard_type(cls):
+            return self._generate_by_pydantic(cls, sent)
         if cls is not object and pydantic_bodies.find_pydantic_parts(cls) is None:
             raise TypeError(f"{cls.__qualname__} is known neither to msgspec nor to pydantic")
         # msgspec treats an empty schema as a missing one, so "any value" is written as a schema with only a title.

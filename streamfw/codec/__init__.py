@@ -34,6 +34,7 @@ from . import pydantic_bodies
 from .double_encoding import double_encoding_hint
 from .framing import framing_of
 from .frozen_time import decode_date, is_date_class, real_date
+from .standard_types import is_standard_type, plain_form, standard_types_in
 from .value_free_text import describe_without_values
 
 __all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec"]
@@ -202,6 +203,9 @@ def _msgspec_decoder(
 
     `parts` is the result of `find_pydantic_parts`, or None if msgspec understands the whole annotation.
     """
+    if standard_types := standard_types_in(annotation):
+        parts = parts or pydantic_bodies.AnnotationParts(set(), [], [])
+        parts.pydantic_types.update(standard_types)
     # `decode_date` handles the fake date classes of freezegun. It is installed even while no time is frozen, because
     # msgspec remembers the annotations of a class as it first saw them.
     decoder = decoder_class(
@@ -234,7 +238,8 @@ def _refuse_unsupported_types(annotation: Any, format_name: str, handled_by_hook
     The types in `handled_by_hook` are allowed, because the decoder's hook creates them.
     """
     allowed = [object, *handled_by_hook]  # any value is an `object`
-    if unsupported := [cls for cls in _custom_types(annotation) if cls not in allowed and not is_date_class(cls)]:
+    unknown = [cls for cls in _custom_types(annotation) if cls not in allowed]
+    if unsupported := [cls for cls in unknown if not is_date_class(cls) and not is_standard_type(cls)]:
         names = ", ".join(getattr(cls, "__qualname__", repr(cls)) for cls in unsupported)
         raise TypeError(f"{format_name} has nothing that becomes {names}")
 
@@ -304,13 +309,15 @@ def _plain_str(text: str) -> str:
 
 
 def _json_enc_hook(value: Any) -> Any:
-    """Convert a nested value that msgspec cannot encode: a subclass of `str`, a fake date of freezegun, a lazily
-    translated text of Django, or a value of a pydantic type.
+    """Convert a nested value that msgspec cannot encode: a subclass of `str`, a fake date of freezegun, one of the
+    `standard_types`, a lazily translated text of Django, or a value of a pydantic type.
     """
     if isinstance(value, str):
         return _plain_str(value)
     if (date := real_date(value)) is not None:
         return date
+    if (plain := plain_form(value)) is not None:
+        return plain
     encode = _json_encoders[type(value)]
     # The cache has chosen msgspec, which has just given up, so this is no type of pydantic. It is a lazy text, or
     # cannot be encoded.
@@ -342,6 +349,8 @@ def _msgpack_enc_hook(value: Any) -> Any:
         return translate_lazy_text(value)
     if (date := real_date(value)) is not None:
         return date
+    if (plain := plain_form(value)) is not None:
+        return plain
     cls = type(value)
     return (
         msgspec.Raw(_msgpack_encoders[cls](value))

@@ -53,6 +53,7 @@ __all__ = [
     "takes_any_input",
     "to_jsonable",
     "type_adapter",
+    "walk_annotation",
 ]
 
 _PYDANTIC_PACKAGES: Final = ("pydantic", "annotated_types")
@@ -78,7 +79,7 @@ class AnnotationParts(NamedTuple):
 def find_pydantic_parts(annotation: Any) -> AnnotationParts | None:
     """Return the parts of an annotation by library, or None if msgspec understands all of it."""
     parts = AnnotationParts(set(), [], [])
-    for part in _walk_annotation(annotation):
+    for part in walk_annotation(annotation):
         if isinstance(part, msgspec.Meta) or _is_struct(part):
             parts.msgspec_parts.append(part)
         elif isinstance(part, type) and _has_pydantic_schema(part):
@@ -92,7 +93,7 @@ def classes_for_msgspec(annotation: object) -> list[type]:
     """Return the classes in an annotation, at any depth, that pydantic does not validate."""
     if (parts := find_pydantic_parts(annotation)) is not None and not parts.msgspec_parts:
         return []
-    return [part for part in _walk_annotation(annotation) if isinstance(part, type) and not _has_pydantic_schema(part)]
+    return [part for part in walk_annotation(annotation) if isinstance(part, type) and not _has_pydantic_schema(part)]
 
 
 def _models_in(annotation: object) -> list[Any]:
@@ -100,7 +101,7 @@ def _models_in(annotation: object) -> list[Any]:
     models: list[Any] = []
     pending = [annotation]
     while pending:
-        for part in _walk_annotation(pending.pop()):
+        for part in walk_annotation(pending.pop()):
             if isinstance(part, type) and part not in models and (fields := getattr(part, "__pydantic_fields__", None)):
                 models.append(part)
                 pending += [field.annotation for field in fields.values()]
@@ -111,7 +112,7 @@ def metadata_in_models(annotation: object) -> Iterator[tuple[type, str, object]]
     """Yield the default and each metadata of the fields of pydantic's classes, with the class and the field's name."""
     for model in _models_in(annotation):
         for name, field in model.__pydantic_fields__.items():
-            parts = [field.default, *field.metadata, *_walk_annotation(field.annotation)]
+            parts = [field.default, *field.metadata, *walk_annotation(field.annotation)]
             if not any(map(_is_struct, parts)):  # The user's own validator may have msgspec convert a Struct.
                 yield from ((model, name, part) for part in parts)
 
@@ -137,8 +138,11 @@ def is_pydantic_constraint(part: Any) -> bool:
     return not isinstance(part, type) and (_has_pydantic_schema(part) or _from_pydantic(type(part)))
 
 
-def _walk_annotation(annotation: Any) -> Iterator[Any]:
-    """Yield the classes in an annotation and the metadata of every `Annotated`, including the fields of its classes."""
+def walk_annotation(annotation: Any, is_leaf: Callable[[object], bool] | None = None) -> Iterator[Any]:
+    """Yield the classes in an annotation and the metadata of every `Annotated`, including the fields of its classes.
+
+    A part for which `is_leaf` is true is yielded whole, with its type arguments.
+    """
     pending = [annotation]
     seen = set[int]()
     while pending:
@@ -146,7 +150,9 @@ def _walk_annotation(annotation: Any) -> Iterator[Any]:
         if id(part) in seen:
             continue
         seen.add(id(part))
-        if get_origin(part) is typing.Annotated:
+        if is_leaf is not None and is_leaf(part):
+            yield part
+        elif get_origin(part) is typing.Annotated:
             yield from part.__metadata__
             pending.append(part.__origin__)
         elif get_origin(part) is typing.Literal:  # its arguments are values, not types
@@ -195,7 +201,7 @@ def type_adapter(annotation: Any) -> TypeAdapter[Any]:
     try:
         from pydantic import TypeAdapter
     except ImportError:
-        raise TypeError("its constraints need pydantic: pip install pydantic") from None
+        raise TypeError(f"{_type_name(annotation)} needs pydantic: pip install pydantic") from None
     try:
         return TypeAdapter(annotation)
     except Exception as error:  # PydanticSchemaGenerationError, PydanticUndefinedAnnotation, ..

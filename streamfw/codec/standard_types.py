@@ -1,0 +1,61 @@
+"""The types of the standard library that pydantic knows and msgspec does not, such as `Path` and `IPv4Address`.
+
+Outside of pydantic's classes, msgspec's hook lets pydantic decode only these values. So such a field does not change
+how the other fields of its dataclass are written or validated.
+"""
+
+import re
+from collections import deque
+from typing import Final, get_origin
+
+import msgspec
+
+from .pydantic_bodies import walk_annotation
+
+# The classes are listed by name, so that a program without them need not import their modules.
+_WRITTEN_AS_TEXT: Final = {
+    "builtins": {"complex"},
+    "fractions": {"Fraction"},
+    "ipaddress": {"IPv4Address", "IPv4Interface", "IPv4Network", "IPv6Address", "IPv6Interface", "IPv6Network"},
+    "pathlib": {"Path", "PosixPath", "WindowsPath", "PurePath", "PurePosixPath", "PureWindowsPath"},
+    "zoneinfo": {"ZoneInfo"},
+}
+_OTHERS: Final = {
+    "collections": {"Counter", "OrderedDict", "defaultdict", "deque"},
+    "collections.abc": {"Hashable", "Iterable"},
+    "os": {"PathLike"},
+    "re": {"Pattern"},
+}
+
+
+def _is_among(cls: object, names_by_module: dict[str, set[str]]) -> bool:
+    return isinstance(cls, type) and cls.__name__ in names_by_module.get(cls.__module__, ())
+
+
+def is_standard_type(annotation: object) -> bool:
+    """Return whether an annotation is one of these types, such as `Path` or ``deque[int]``."""
+    cls = get_origin(annotation) or annotation
+    return _is_among(cls, _WRITTEN_AS_TEXT) or _is_among(cls, _OTHERS)
+
+
+def standard_types_in(annotation: object) -> list[object]:
+    """Return these types in an annotation, with their arguments. Raises `TypeError` if pydantic would misread one."""
+    found = list(filter(is_standard_type, walk_annotation(annotation, is_leaf=is_standard_type)))
+    for standard_type in found:
+        has_variables = getattr(standard_type, "__parameters__", ())
+        # pydantic would read msgspec's Base64 as text, and would ignore its constraints.
+        needs_msgspec = any(part is bytes or isinstance(part, msgspec.Meta) for part in walk_annotation(standard_type))
+        if has_variables or needs_msgspec:
+            raise TypeError(f"{standard_type} works only in a pydantic model: use one, or a list or a dict")
+    return found
+
+
+def plain_form(value: object) -> object:
+    """Return a value of these types in a form that msgspec encodes. Return None for any other value."""
+    if _is_among(type(value), _WRITTEN_AS_TEXT):
+        return str(value)
+    if isinstance(value, deque):
+        return list(value)
+    if isinstance(value, re.Pattern) and value == re.compile(value.pattern):  # otherwise its flags would be lost
+        return value.pattern
+    return None
