@@ -11,6 +11,8 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from streamfw.errors.tracebacks import error_location
+
 _MSGSPEC_PATH: Final = re.compile(r" - at (`key` in )?`\$[\w.\[\]-]*`$")  # it has "[...]" for the key of a dict
 _MSGSPEC_WITHOUT_VALUE: Final = re.compile(
     r"Expected `[\w |]+`.*|Object missing required field .*|(JSON|MessagePack data) is malformed: .*"
@@ -52,7 +54,14 @@ def describe_without_values(error: Exception) -> str:
         return "; ".join(_describe_pydantic(detail) for detail in details)
     if isinstance(error, msgspec.DecodeError):
         return _describe_msgspec(error)
-    return f"the decoder has raised {type(error).__name__}"
+    return f"the decoder has raised {_class_and_line(error)}"
+
+
+def _class_and_line(error: BaseException) -> str:
+    """Return the class of an error and the line that raised it, as in ``KeyError at shop.py:12 in check``."""
+    if location := error_location(error):
+        return f"{type(error).__name__} at {location}"
+    return type(error).__name__
 
 
 def _describe_msgspec(error: msgspec.DecodeError) -> str:
@@ -60,7 +69,7 @@ def _describe_msgspec(error: msgspec.DecodeError) -> str:
     match = _MSGSPEC_PATH.search(text)
     path = match[0] if match else ""
     if error.__cause__ is not None:  # from `__post_init__` or a hook
-        return f"a validator has raised {type(error.__cause__).__name__}{path}"
+        return f"a validator has raised {_class_and_line(error.__cause__)}{path}"
     if _MSGSPEC_WITHOUT_VALUE.fullmatch(text.removesuffix(path)):
         return text
     if kind := _MSGSPEC_BEFORE_VALUE.match(text):

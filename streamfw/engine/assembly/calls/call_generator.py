@@ -23,6 +23,7 @@ from typing import Any
 from streamfw.codec import JsonDecoder, KeyedDecoder, undecoded
 from streamfw.engine.assembly.parameters.parameter_reader import BODY_VARIABLE, ParameterReader
 from streamfw.errors import ArgumentError
+from streamfw.errors.message_errors import with_log_text
 from streamfw.message import Headers
 from streamfw.vocabulary.middleware import Call
 
@@ -117,4 +118,6 @@ def _argument_error(error: Exception) -> ArgumentError:
 
     Its text is cut, because it may quote the value.
     """
-    return error if isinstance(error, ArgumentError) else ArgumentError(str(error)[:1024])
+    if isinstance(error, ArgumentError):
+        return error
+    return with_log_text(ArgumentError(str(error)[:1024]), f"the decoder of a header has raised {type(error).__name__}")
