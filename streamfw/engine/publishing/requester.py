@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from asyncio import _get_running_loop
 from collections.abc import Awaitable, Callable
-from typing import Any, Unpack
+from typing import Unpack
 
 from streamfw.broker import REPLY_PREFIX
 from streamfw.codec import Codec, decoded
 from streamfw.codec.double_encoding import double_encoding_hint
 from streamfw.codec.pydantic_bodies import describe_decode_error
+from streamfw.codec.shared_decoders import SharedDecoders
 from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.engine.health.reachability import Reachability
 from streamfw.errors import CodecUnavailable, DecodeError, ReplyTimeout
@@ -48,10 +49,9 @@ class Requester:
         self._sinks = sinks
         self._reachability = reachability
         self._send = send
-        self._codec = codec
+        self._codec = SharedDecoders(codec)
         self._get_inbox = inbox
         self._app_loop = app_loop
-        self._decoders: dict[object, Callable[[bytes], Any]] = {}  # by the type of the reply
 
     async def request(
         self,
@@ -80,10 +80,7 @@ class Requester:
             # `wait` returns the seconds that it has waited.
             timeout -= await self._reachability.startup_gate.wait(timeout)
         await self._sinks.wait_for_connection(wait=False)  # raises if the broker is still unreachable
-        decode = self._decoders.get(reply)
-        if decode is None:
-            decode = self._codec.decoder(reply)
-            self._decoders[reply] = decode
+        decode = self._codec.decoder(reply)
         message = self._preparer.build_message(name, payload, options)
         message.at_once = True  # in a transaction, the request would not leave until its caller has stopped waiting
         message.reply_timeout = timeout

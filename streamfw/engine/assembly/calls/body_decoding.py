@@ -29,27 +29,6 @@ class BodyDecoding(NamedTuple):
     in_child: bool = False
 
 
-class SharedDecoders:
-    """Wraps a codec, and makes only one decoder for each class. It serves one build, because classes can change."""
-
-    def __init__(self, codec: Codec) -> None:
-        self.content_type = codec.content_type
-        self._codec = codec
-        self._by_class: dict[type, Callable[[bytes], Any]] = {}
-
-    def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
-        """See `Codec.decoder`."""
-        if not isinstance(annotation, type):  # Equal annotations can differ, as in the order of a union's members.
-            return self._codec.decoder(annotation)
-        if annotation not in self._by_class:
-            self._by_class[annotation] = self._codec.decoder(annotation)
-        return self._by_class[annotation]
-
-    def encode(self, value: Any) -> bytes:
-        """See `Codec.encode`."""
-        return self._codec.encode(value)
-
-
 def choose_body_decoding(
     reader: ParameterReader, codec: Codec, source_decoder_for: SourceDecoderLookup
 ) -> BodyDecoding:

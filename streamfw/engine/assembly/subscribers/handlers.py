@@ -12,8 +12,9 @@ from functools import partial
 from typing import Any
 
 from streamfw.codec import Codec, JsonCodec, MsgpackCodec, encoding_mistake
+from streamfw.codec.shared_decoders import SharedDecoders
 from streamfw.contracts.broadcasts import is_broadcast
-from streamfw.engine.assembly.calls.body_decoding import SharedDecoders, SourceDecoderLookup
+from streamfw.engine.assembly.calls.body_decoding import SourceDecoderLookup
 from streamfw.engine.assembly.calls.signature import compile_call, return_types
 from streamfw.engine.assembly.calls.switch_dispatch import TypeReader, type_reader
 from streamfw.engine.assembly.calls.wrappers import with_result_publishing
