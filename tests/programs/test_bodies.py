@@ -1,0 +1,48 @@
+"""Each field type arrives as its library decodes it, in processes that have not yet made a value of that type."""
+
+import pytest
+
+
+@pytest.mark.parametrize(
+    ("library", "container", "answer"),
+    [
+        pytest.param("pydantic", "model", "reply", marks=pytest.mark.slice),
+        ("pydantic", "dataclass", "result"),
+        ("pydantic", "TypedDict", "reply"),
+        ("pydantic", "list", "result"),
+        ("pydantic", "optional", "reply"),
+        ("pydantic", "union", "result"),
+        ("msgspec", "model", "result"),
+        pytest.param("msgspec", "dataclass", "reply", marks=pytest.mark.slice),
+        ("msgspec", "TypedDict", "result"),
+        ("msgspec", "list", "reply"),
+        ("msgspec", "optional", "result"),
+        ("msgspec", "union", "reply"),
+    ],
+)
+def test_a_body_and_its_answer_arrive_equal(project, library, container, answer):
+    project.add("bodies")
+    project.use_broker("sqlite:///queues.db")
+    project.variables |= {"LIBRARY": library, "CONTAINER": container, "ANSWER": answer}
+    expected = sorted(project.run("python", "expected.py").splitlines())
+    assert len(expected) > 40
+
+    worker = project.start("python", "worker.py")
+    worker.until(lambda: "shop runs with" in worker.errors)
+    client = project.start("python", "client.py")
+    client.until(lambda: len(client.output.splitlines()) >= len(expected) or "DecodeError" in worker.errors)
+    assert "DecodeError" not in worker.errors, worker.errors
+    assert sorted(client.wait().splitlines()) == expected
+    assert sorted(worker.stop().splitlines()) == expected
+
+
+def test_a_reply_has_the_type_of_its_own_request(project):
+    project.add("reply_types")
+    project.use_broker("memory://")
+    assert project.run("python", "shop.py").splitlines() == [
+        "Cat(name='Rex') True",
+        "Dog(name='Rex') True",
+        "Cat(name='Rex') True",
+        "Cat(name=b'Rex') True",
+        "Cat(name='Rex') True",
+    ]

@@ -1,0 +1,84 @@
+"""The programs and their tests know only what the manual's readers know."""
+
+import ast
+from pathlib import Path
+
+import pytest
+
+from tests import public_names
+
+HERE = Path(__file__).parent
+PUBLIC = {line.path for line in public_names.lines()}
+PUBLIC_MODULES = {name.rpartition(".")[0] for name in PUBLIC}
+PATCHING = {"mock", "monkeypatch", "setattr", "delattr", "modules", "__dict__", "__import__"}
+
+pytestmark = pytest.mark.slice
+
+
+def is_ours(name):
+    return name.startswith("streamfw")
+
+
+def imports_of(node):
+    """Return the local name and the full name of each thing that a statement imports."""
+    match node:
+        case ast.Import(names=names):
+            return [(alias.asname or alias.name.partition(".")[0], alias.name) for alias in names]
+        case ast.ImportFrom(module=str(module), names=names):
+            return [(alias.asname or alias.name, f"{module}.{alias.name}") for alias in names]
+    return []
+
+
+def internal_uses(source):
+    nodes = list(ast.walk(ast.parse(source)))
+    imports = [pair for node in nodes for pair in imports_of(node)]
+    ours = {local: full for local, full in imports if is_ours(full)}
+    for _, full in imports:
+        if is_ours(full) and full not in PUBLIC | PUBLIC_MODULES:
+            yield f"imports {full}"
+        if not PATCHING.isdisjoint(full.split(".")):
+            yield f"patches with {full}"
+
+    for node in nodes:
+        match node:
+            case ast.Name(id=name) | ast.Attribute(attr=name) | ast.arg(arg=name) if name in PATCHING:
+                yield f"patches with {name}"
+            case ast.Attribute(value=ast.Name(id="self")):
+                pass
+            case ast.Attribute(attr=name) if name.startswith("_") and not name.endswith("__"):
+                yield f"reads {name}"
+            case ast.Attribute(value=ast.Name(id=owner), ctx=ast.Store() | ast.Del()) if owner in ours:
+                yield f"changes {ours[owner]}"
+            case ast.Attribute(value=ast.Name(id=owner), attr=name) if ours.get(owner) in PUBLIC_MODULES:
+                if f"{ours[owner]}.{name}" not in PUBLIC | PUBLIC_MODULES:
+                    yield f"reads {ours[owner]}.{name}"
+            case ast.Call(args=[ast.Constant(value=str(name)), *_]) if "import_module" in ast.unparse(node.func):
+                if is_ours(name):
+                    yield f"imports {name} by its name"
+
+
+def test_no_file_imports_or_patches_anything_internal():
+    files = [path for path in HERE.rglob("*.py") if path != Path(__file__)]
+    assert len(files) > 20
+    assert [f"{path.relative_to(HERE)} {use}" for path in files for use in internal_uses(path.read_text())] == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from streamfw.engine.runtime.pump import Pump",
+        "from streamfw.codec import undecoded",
+        "import streamfw_postgres.private",
+        "import streamfw; streamfw.engine",
+        "from streamfw import codec; codec.undecoded",
+        "importlib.import_module('streamfw.engine')",
+        "app._current_run",
+        "from streamfw import App; App.run = print",
+        "from unittest.mock import patch",
+        "def test(monkeypatch): ...",
+        "setattr(app, 'run', print)",
+        "sys.modules['streamfw']",
+    ],
+)
+def test_the_check_finds(source):
+    assert list(internal_uses(source))
