@@ -9,6 +9,7 @@ import sqlite3
 import sys
 from contextlib import closing
 from pathlib import Path
+from uuid import UUID
 
 import httpx
 import pytest
@@ -27,12 +28,14 @@ from .walk import Walk, commands
 
 README = Page(ROOT / "README.md")
 TEXT = README.path.read_text()
-ONE_SALE = [("ordered", "tea"), ("billed", "tea")]
+ONE_SALE = ["ordered billed"]
 
 
 def ledger(folder):
+    """Return the steps of each order."""
     with closing(sqlite3.connect(folder / "shop.db", timeout=PATIENCE)) as db:
-        return db.execute("select step, item from ledger order by rowid").fetchall()
+        steps = "select group_concat(step, ' ') from (select * from ledger order by rowid) group by id"
+        return [row[0] for row in db.execute(steps)]
 
 
 class Reader(Walk):
@@ -132,20 +135,21 @@ async def test_an_order_that_arrives_twice_is_billed_once(request, migrated, mon
         (tmp_path / "shop.py").write_text(code)
         sys.modules.pop("shop", None)
         shop = importlib.import_module("shop")
+        tea, milk, rice = [str(UUID(int=number)) for number in range(3)]
 
         async def billed():
             async with engine.connect() as db:
-                return sorted(await db.scalars(text("select item from ledger where step = 'billed'")))
+                return sorted(await db.scalars(text("select id from ledger where step = 'billed'")))
 
         async def has_billed_all():
-            return set(await billed()) == {"milk", "rice", "tea"}
+            return set(await billed()) == {tea, milk, rice}
 
-        await shop.order_tea()
+        await shop.place(shop.Order(id=tea, price=1))
         async with shop.app.running() as app:
-            for item in ("milk", "milk", "rice"):
-                await app.publish("orders", item, message_id=item)
+            for order in (milk, milk, rice):
+                await app.publish("orders", shop.Order(id=order, price=1), message_id=order)
             await eventually(has_billed_all)
-        assert await billed() == ["milk", "rice", "tea"]
+        assert await billed() == [tea, milk, rice]
 
 
 def test_the_headline_of_the_fault_tests_agrees_with_their_results():
