@@ -8,7 +8,7 @@ WORKERS ?= $(if $(filter matrix,$@),10,$(if $(filter test newest-python,$@),5,6)
 unexport PYTHONDONTWRITEBYTECODE
 
 .NOTPARALLEL:
-.PHONY: demo test test-all test-rest matrix browser coverage compare mutants newest-python django newest lowest fuzz soak lint bench docs schema pins clean
+.PHONY: demo test test-all test-rest programs matrix browser coverage compare mutants newest-venv newest-python newest lowest fuzz soak lint bench docs schema pins clean
 
 # Packages have the versions of constraints.txt, or with UNPINNED=1 the newest allowed ones.
 ifneq ($(filter newest,$(MAKECMDGOALS)),)
@@ -40,7 +40,7 @@ demo: .venv/.$(if $(filter kafka%,$(BROKER)),kafka,$(if $(filter amqp%,$(BROKER)
 	$(PY) -m examples.webhooks --broker "$(or $(BROKER),postgres+embedded://.cache/demo)" $(ARGS)
 endif
 
-.venv/.test: tests/releases/libraries.txt
+.venv/.releases: tests/releases/libraries.txt
 
 # That file has the version of the NATS server, which is built with Go.
 .venv/.nats-server .venv/.bench: tests/services/nats.py
@@ -48,13 +48,15 @@ endif
 # What the tests of each BROKER need besides Python. Without a BROKER, the tests need everything.
 SERVERS := postgres mysql kafka rabbit redis nats
 $(foreach server,$(SERVERS),$(eval NEEDS_$(server) := .venv/.$(server)-server))
-NEEDS_mixed := $(SERVERS:%=.venv/.%-server) .venv/.lint .venv/.tools
+NEEDS_kafka += .venv/.releases
+NEEDS_rabbit += .venv/.releases
+NEEDS_mixed := $(SERVERS:%=.venv/.%-server) .venv/.releases .venv/.lint .venv/.tools
 NEEDS := .venv/.test $(NEEDS_$(or $(BROKER),mixed))
 
 # `make test` has no group that must stay in one worker, and `loadgroup` costs more per case.
 DIST = $(if $(filter test newest-python,$@),worksteal,loadgroup)
-PYTEST = -m pytest -n $(WORKERS) --dist $(DIST) $(if $(BROKER),--broker='$(BROKER)')
-TEST_ALL := --command=test --command=test-rest
+PYTEST = -m pytest -n $(WORKERS) --dist $(DIST) --record-durations=.cache/durations/$@.tsv $(if $(BROKER),--broker='$(BROKER)')
+TEST_ALL := --command=test --command=test-rest --command=programs
 
 test: .venv/.test
 	$(PY) $(PYTEST) --command=test $(ARGS)
@@ -62,7 +64,7 @@ test: .venv/.test
 test-all: $(NEEDS)
 	$(PY) $(PYTEST) $(TEST_ALL) $(ARGS)
 
-# `test-rest` is `test-all` without `test`.
+# `test-rest` is `test-all` without `test` and `programs`.
 test-rest matrix: $(NEEDS)
 	$(PY) $(PYTEST) --command=$@ $(ARGS)
 
@@ -86,26 +88,24 @@ mutants: .venv/.test
 NOT_ELSEWHERE := --deselect tests/manual/test_rendered_docs.py::test_the_site_builds_and_loads_nothing_from_elsewhere
 NOT_ELSEWHERE += --ignore tests/core/package/test_typing.py --ignore tests/core/scripts/test_commands.py
 
-# Where tests use Django. Each has "django" in its id. The newest environment has no browser.
-WITH_DJANGO := tests/features/django tests/generated/test_django_tasks.py tests/features/transactions tests/features/own_tables tests/brokers/mysql tests/manual
-NO_BROWSER := --ignore tests/features/django/test_admin_in_a_browser.py
 CORE_FEATURES := $(addprefix tests/features/,inbox jobs limits outbox shared debezium/test_debezium.py)
 NEWEST := .cache/newest/bin/python
 
-# The cases of `make test` on the newest Python, or on NEWEST_PYTHON.
-newest-python: .venv/.test
+# The built wheel on the newest Python, or on NEWEST_PYTHON.
+newest-venv:
 	scripts/other-venv newest
+
+# All of tests/programs, in that environment.
+programs: $(NEEDS) newest-venv
+	$(NEWEST) $(PYTEST) --command=test --command=programs tests/programs $(ARGS)
+
+# The cases of `make test`, in that environment.
+newest-python: .venv/.test newest-venv
 	$(NEWEST) $(PYTEST) --command=test $(NOT_ELSEWHERE) $(ARGS)
 
-# Django's tests on that Python and the newest Django.
-django: .venv/.test $(NEEDS_postgres) $(NEEDS_mysql) $(NEEDS_redis)
-	scripts/other-venv newest
-	$(NEWEST) $(PYTEST) $(TEST_ALL) -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
-	@echo "passed on $$($(NEWEST) --version) with Django $$($(NEWEST) -m django --version)"
-
-# Django's matrix, the core and SQLite on that Python. Then a slice of the tests on each of the newer servers.
-newest: django
-	$(NEWEST) $(PYTEST) --command=matrix -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
+# Django, the core and SQLite on that Python. Then a slice of the tests on each of the newer servers.
+newest: $(NEEDS) newest-venv
+	$(NEWEST) $(PYTEST) $(TEST_ALL) tests/features/django tests/generated/test_django_tasks.py $(ARGS)
 	$(NEWEST) $(PYTEST) $(TEST_ALL) --broker=core tests/core $(CORE_FEATURES) tests/conformance/test_memory.py $(NOT_ELSEWHERE) --ignore tests/core/benchmarks $(ARGS)
 	$(NEWEST) $(PYTEST) --broker=core tests/brokers/sqlite tests/features/own_tables tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
 	scripts/newest-servers $(ARGS)

@@ -1,6 +1,6 @@
 """Runs Django's own tests of its task API on our backend. They are downloaded, and are no part of this repository.
 
-    .cache/newest/bin/python scripts/django_task_tests.py    # those of the installed Django 6
+    .venv/bin/python scripts/django_task_tests.py            # those of the installed Django 6
     .venv/bin/python scripts/django_task_tests.py FOLDER     # the folder `tests` of the backport, django-tasks
 
 Our backend replaces the dummy one. It also replaces the immediate one, with a `settle` after each `enqueue`. The exit

@@ -36,14 +36,16 @@ jobs:
           - test-all BROKER=mixed
           - browser
         include:
-          - target: django
+          - target: programs
             image: python:3.15-bookworm
           - target: test
             image: python:3.15-bookworm
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # earlier releases come from the history
       - uses: actions/setup-go@v5 # for the NATS server
-        if: endsWith(matrix.target, '=nats') || endsWith(matrix.target, '=mixed')
+        if: endsWith(matrix.target, '=nats') || endsWith(matrix.target, '=mixed') || matrix.target == 'programs'
         with:
           go-version: "1.27"
           cache: false

@@ -105,7 +105,11 @@ def cases_of(*commands):
 
 @pytest.mark.parametrize(
     ("target", "commands"),
-    [*zip(COMMANDS, COMMANDS, strict=True), ("test-all", "test test-rest"), ("django", "test test-rest")],
+    [
+        *[(command, command) for command in COMMANDS if command != "programs"],
+        ("programs", "test programs"),
+        ("test-all", "test test-rest programs"),
+    ],
 )
 def test_a_target_runs_its_commands(target, commands):
     assert re.findall(r"--command=(\S+)", " ".join(arguments_of(target))) == commands.split()
