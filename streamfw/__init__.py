@@ -48,7 +48,7 @@ if _typing.TYPE_CHECKING:
     from .vocabulary.switch import Switch
     from .vocabulary.template import Template
 
-__version__ = "0.11.0"  # the build reads the version of the package from this line
+__version__ = "0.12.0.dev0"  # the build reads the version of the package from this line
 
 __all__ = [
     "TOMBSTONE",

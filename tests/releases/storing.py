@@ -9,7 +9,6 @@ import asyncpg
 
 from streamfw import App, DeadLetter, Message, Retry, subscriber
 
-got = []
 HEADERS = {"tenant": "ä", "note": " two\nlines"}  # NATS has another format for a value like the second
 
 
@@ -38,6 +37,7 @@ def source(name, form):
 
 async def queues(store, url, name, form=""):
     """1 is done, 2 is a dead letter, 3 and 4 wait."""
+    got = []
 
     @subscriber(source(name, form), attempts=3)
     async def handle(number: int, message: Message):
@@ -59,12 +59,14 @@ async def queues(store, url, name, form=""):
     if store:
         async with App(brokers={"default": url}).running() as app:
             await publish(app, 3, 4)
+    return got
 
 
 async def switches(store, url, name):
     """A message without a case is a dead letter, and two others wait. After the upgrade, all have a case."""
     from streamfw import Header, Switch
 
+    got = []
     switch = Switch(name, by=Header("type"), otherwise=DeadLetter, ordered_by="key")
 
     async def handle(number: int, message: Message):
@@ -84,10 +86,12 @@ async def switches(store, url, name):
         async with App(broker=url).running() as app:
             await app.publish(name, 1, key="k", headers={"type": "placed"})
             await app.publish(name, 2, key="k", headers={"type": "paid"})
+    return got
 
 
 async def retries(store, url, name, form):
     """With and without an order, a message has failed. With an order, another waits behind it. A third is delayed."""
+    got = []
     plain, ordered = f"{name}-plain", f"{name}-ordered"
     delayed = [] if form == "nats" else ["delayed"]  # NATS leaves delays to a store
 
@@ -107,10 +111,12 @@ async def retries(store, url, name, form):
         async with App(brokers={"default": url}).running() as app:
             for text in delayed:
                 await app.publish(plain, text, delay=0.5)
+    return got
 
 
 async def offsets(store, url, name):
     """1 waits for a retry, and the messages around it are done. 4 comes after the upgrade."""
+    got = []
 
     @subscriber(name)
     async def handle(number: int):
@@ -121,6 +127,7 @@ async def offsets(store, url, name):
         for number in range(4) if store else [4]:
             await app.publish(name, number, key="k")
         await until(lambda: set(got) >= ({0, 1, 2, 3} if store else {1, 4}))
+    return got
 
 
 async def features(store, url, dsn, name):
@@ -130,6 +137,7 @@ async def features(store, url, dsn, name):
     from streamfw.outbox import Outbox, Tracked
     from streamfw_postgres import Queue, Wal
 
+    got = []
     brokers, tracked = {"default": "memory://", "db": url}, Tracked("db", ["tracked"], again=1)
 
     @subscriber("once", middleware=[Inbox("db")])
@@ -167,12 +175,15 @@ async def features(store, url, dsn, name):
             await worker.publish("once", "new")
             await until(lambda: {"new", "tracked", "unique", "fair", "outbox", "row 2"} <= set(got))
     await sql.close()
+    return got
 
 
 async def slots(store, url, dsn, name):
     """One slot has a gap. Another has gone from three shards to two, and changes from before that still wait."""
     from streamfw.change import Change
     from streamfw_postgres import Wal
+
+    got = []
 
     def app(table, shards):
         @subscriber(Wal(table, shards=shards), ordered_by="key")
@@ -221,6 +232,7 @@ async def slots(store, url, dsn, name):
         async with app("item", 2).running():
             await until(lambda: len(got) >= 2 + 24)
     await sql.close()
+    return got
 
 
 async def epochs(store, url, store_url, name):
@@ -232,6 +244,8 @@ async def epochs(store, url, store_url, name):
         from streamfw.features.shared import replica  # its place until 0.10
     except ImportError:
         from streamfw.brokerkit.shared import replica
+
+    got = []
 
     async def read(source, group):
         numbers = []
@@ -248,11 +262,11 @@ async def epochs(store, url, store_url, name):
     await read(Shared(Topic(name), store="db"), "journal")
     replica.SNAPSHOT_AFTER = replica.SNAPSHOT_AFTER_BYTES = 0  # the name until 0.9, and today's
     await read(Shared(Topic(name), store="db"), "snapshot")
+    return got
 
 
 if __name__ == "__main__":
     program, phase, *arguments = sys.argv[1:]
     programs = {one.__name__: one for one in (queues, switches, retries, offsets, features, slots, epochs)}
-    asyncio.run(programs[program](phase == "store", *arguments))
-    print(json.dumps(got))
+    print(json.dumps(asyncio.run(programs[program](phase == "store", *arguments))))
     gc.freeze()  # freeing all modules at the exit would take a fifth of the time

@@ -9,10 +9,9 @@ import asyncio
 import sys
 from enum import Enum
 
-from storing import dead_letters_of
-
 from streamfw import App, DeadLetter, subscriber
 from streamfw.inbox import Inbox
+from tests.releases.storing import dead_letters_of
 
 
 async def main(broker, store, value, choice, *ids):

@@ -1,6 +1,6 @@
 """Like `storing`, for what an app keeps in its store: ``storing_in_a_store.py NAME store|open STORE ARGUMENT..``.
 
-The second phase gets the output of the first as its input.
+If the first phase has a result, the second gets it as its input.
 """
 
 import asyncio
@@ -8,12 +8,11 @@ import gc
 import json
 import sys
 
-from storing import dead_letters_of, until
-
 from streamfw import App, DeadLetter, Message, subscriber
 from streamfw.jobs import Finished, Jobs, Progress
 from streamfw.message import Outgoing
 from streamfw.outbox import Outbox, Tracked
+from tests.releases.storing import dead_letters_of, until
 
 HOUR = 3600
 
@@ -22,8 +21,11 @@ class Detailed(Jobs):
     detailed = True  # since d5b3f259, it keeps the input and the history of each job
 
 
-async def jobs(store, url, broker=None):
-    """Jobs that are done, dead, cancelled and waiting. A set of which half has ended, and one that has not begun."""
+async def jobs(store, url, broker=None, *, sets=None):
+    """Jobs that are done, dead, cancelled and waiting. A set of which half has ended, and one that has not begun.
+
+    The first phase returns the ids of the sets, and the second gets them as `sets`.
+    """
     records, handled = Detailed("work"), []
 
     @subscriber("work", workers=4)
@@ -74,7 +76,6 @@ async def jobs(store, url, broker=None):
                 await web.publish("work", text, message_id=text)
             assert await records.cancel("cancelled")
             return sets + await publish_sets("whole")
-    sets = json.load(sys.stdin)
     async with web.running():
         dead = await records.details("dead")
         found = {
@@ -164,7 +165,7 @@ def refusing(url):
 
 async def held(store, url):
     """Three held rows of each name. After the upgrade, a fourth row of the same key must follow them."""
-    handled, address = {"unread": [], "forbidden": [], "full": []}, "memory://first"
+    handled, address = {"unread": [], "forbidden": [], "full": []}, "memory://held"
 
     @subscriber("unread", ordered_by="key")
     @subscriber("forbidden", ordered_by="key")
@@ -174,7 +175,7 @@ async def held(store, url):
 
     def app(broker, *handlers, **options):
         brokers = {"default": broker, "db": url}
-        return App(*handlers, name="released", brokers=brokers, store="db", outbox=Outbox(always=True, **options))
+        return App(*handlers, name="held", brokers=brokers, store="db", outbox=Outbox(always=True, **options))
 
     async with app(address, relay=False).running() as web:
         for number in range(3) if store else [3]:
@@ -208,7 +209,9 @@ async def pauses(store, url):
             pause = pause_of(reader.subscription, reader.broker, built.brokers[reader.broker])
             await change(app.connection("db"), {pause: reader.subscription})
 
-    app = App(handle, name="released", brokers={"default": "memory://first", "db": url}, store="db")
+    # A relay would be paused too, and other programs of a dump need theirs.
+    brokers = {"default": "memory://first", "db": url}
+    app = App(handle, name="released", brokers=brokers, store="db", outbox=Outbox(relay=False))
     built = app.build()
     async with app.running():
         if store:
@@ -293,6 +296,9 @@ async def refunds(store, url):
 if __name__ == "__main__":
     program, phase, *arguments = sys.argv[1:]
     programs = {"jobs": jobs, "outbox": outbox, "held": held, "pauses": pauses, "marks": marks, "refunds": refunds}
-    running = programs[program](phase == "store", *arguments)
+    options = {}
+    if (program, phase) == ("jobs", "open"):
+        options["sets"] = json.load(sys.stdin)
+    running = programs[program](phase == "store", *arguments, **options)
     print(json.dumps(asyncio.run(asyncio.wait_for(running, 200))))
     gc.freeze()  # freeing all modules at the exit would take a fifth of the time

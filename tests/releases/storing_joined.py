@@ -6,11 +6,11 @@ import sys
 
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from storing import until
 
 from streamfw import App, Message, Retry, subscriber
 from streamfw.inbox import Inbox
 from streamfw.orm.sqlalchemy import Sessions
+from tests.releases.storing import until
 
 url, *orders = sys.argv[1:]
 DRIVERS = {"sqlite": "sqlite+aiosqlite", "mysql": "mysql+asyncmy"}

@@ -7,10 +7,9 @@ import asyncio
 import sys
 from enum import StrEnum
 
-from storing import until
-
 from streamfw import App, subscriber
 from streamfw.inbox import Inbox
+from tests.releases.storing import until
 
 Service = StrEnum("Service", {"SHOP": "shop"})
 

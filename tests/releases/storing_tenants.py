@@ -4,9 +4,8 @@ import asyncio
 import json
 import sys
 
-from storing import until
-
 from streamfw import App, DeadLetter, Template, subscriber
+from tests.releases.storing import until
 
 phase, url, prefix = sys.argv[1:]
 TENANTS = ("acme", "globex")

@@ -9,12 +9,11 @@ import sys
 import time
 from datetime import datetime
 
-from storing import until
-
 from streamfw import App, every, subscriber
 from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs
 from streamfw.outbox import Outbox
+from tests.releases.storing import until
 
 phase, broker, store, queue, *name = sys.argv[1:]
 OPTIONS = {"broker": broker} if broker == store else {"brokers": {"default": broker, "db": store}, "store": "db"}

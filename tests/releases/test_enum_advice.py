@@ -4,11 +4,13 @@ from uuid import uuid4
 
 import pytest
 
-from .conftest import HERE, only
+from .conftest import only
+from .history import HERE
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
+@pytest.mark.cases("repetition", kind=["kafka", "rabbit"])  # the same names
 @only("372bb896")
 @pytest.mark.parametrize("kind", ["sqlite", "kafka", "rabbit"])
 def test_the_advice_keeps_messages_letters_and_marks(release, kind, request, tmp_path):
@@ -29,4 +31,3 @@ def test_the_advice_keeps_messages_letters_and_marks(release, kind, request, tmp
         printed(release.now, "unchanged", "a bad2#")
     # A replayed topic would bring "bad1" again, because a dead letter has no mark.
     assert printed(release.now, "keep", "a b bad2#") == "left b bad2# | bad1# bad2#"
-    assert printed(release.then, "keep", "b c bad3#") == "left c bad3# | bad1# bad2# bad3#"

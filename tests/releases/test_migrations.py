@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from .conftest import HERE, since
+from .conftest import since
+from .history import HERE
 
-# In one worker, each release is unpacked and compiled once.
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("releases")]
+pytestmark = pytest.mark.slow
 
 
 @since("2c68d70f")

@@ -7,12 +7,11 @@ import pytest
 
 from tests.public_names import offered_by
 
-from .conftest import HERE, OLD_PYTHON, RELEASES
+from .history import HERE, OLD_PYTHON, RELEASES
 from .surface import breaks
 from .upgrade_steps import CHANGED_SIGNATURES, UPGRADE_STEPS
 
-# In one worker, each release is unpacked and compiled once.
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 COMMANDS = """
 import typer
@@ -58,7 +57,7 @@ def test_a_break_is_found():
 def test_commands_and_flags(release):
     old, new = (set(run("-c", COMMANDS).splitlines()) for run in (release.then, release.now))
     assert "streamfw dlq purge --all" in old
-    assert old - new <= {"streamfw dashboard --remote"}  # the changelog has the upgrade step
+    assert old - new == set()
 
 
 def test_http_routes(release):
@@ -68,8 +67,10 @@ def test_http_routes(release):
     assert old - new == set()
 
 
-def test_the_demo(release):
-    assert json.loads(release.now("-m", "examples.webhooks", "--rounds", "1", "--json"))["differences"] == []
+def test_the_demo(release, tmp_path):
+    shutil.copytree(release.folder / "examples", tmp_path / "examples")
+    report = release.now("-m", "examples.webhooks", "--rounds", "1", "--json", cwd=tmp_path)
+    assert json.loads(report)["differences"] == []
 
 
 def try_pages(run, pages):
@@ -82,20 +83,6 @@ def new_errors(before, now):
     return {check: error for check, error in now.items() if error is not None and before.get(check) is None}
 
 
-def test_the_pages_without_an_upgrade_step(release):
-    pages = [release.folder / "README.md", *sorted(release.folder.glob("docs/**/*.md"))]
-    pages.remove(release.folder / "docs/tutorial.md")  # its files change from step to step
-    for page in UPGRADE_STEPS.get(release.name, {}):
-        pages.remove(release.folder / page)
-    pages = [page for page in pages if "```python" in page.read_text()]
-
-    before = try_pages(release.then, pages)
-    assert sum(list(checks.values()).count(None) for checks in before) > 250
-    for page, old, new in zip(pages, before, try_pages(release.now, pages), strict=True):
-        assert new_errors(old, new) == {}, page
-        assert new.keys() >= old.keys(), page
-
-
 def edited(page, steps, copy):
     text = page.read_text()
     for step in steps:
@@ -105,12 +92,8 @@ def edited(page, steps, copy):
     return copy
 
 
-@pytest.mark.parametrize(
-    ("release", "name"),
-    [(commit, name) for commit, pages in UPGRADE_STEPS.items() for name in pages],
-    indirect=["release"],
-)
-def test_a_page_is_refused_and_works_after_its_upgrade_steps(release, name, tmp_path):
+def assert_refused_and_upgraded(release, name, tmp_path):
+    """Check that a page is refused, and that it works after its upgrade steps."""
     page = release.folder / name
     steps = UPGRADE_STEPS[release.name][name]
     (before,) = try_pages(release.then, [page])
@@ -132,12 +115,29 @@ def test_a_page_is_refused_and_works_after_its_upgrade_steps(release, name, tmp_
     assert upgraded.keys() >= before.keys()
 
 
+def test_the_pages(release, tmp_path):
+    pages = [release.folder / "README.md", *sorted(release.folder.glob("docs/**/*.md"))]
+    pages.remove(release.folder / "docs/tutorial.md")  # its files change from step to step
+    for name in UPGRADE_STEPS.get(release.name, {}):
+        assert_refused_and_upgraded(release, name, tmp_path)
+        pages.remove(release.folder / name)
+    pages = [page for page in pages if "```python" in page.read_text()]
+
+    today = dict(zip(pages, try_pages(release.now, pages), strict=True))
+    assert sum(list(checks.values()).count(None) for checks in today.values()) > 250
+
+    failing = [page for page, checks in today.items() if any(checks.values())]
+    for page, before in zip(failing, try_pages(release.then, failing), strict=True):
+        assert new_errors(before, today[page]) == {}, page
+        assert today[page].keys() >= before.keys(), page
+
+
 @pytest.mark.parametrize(
     ("example", "command"),
     [
         ("any_broker", "-m pytest -q -o asyncio_mode=auto"),
         ("any_broker", "-m streamfw.cli check shop:app"),
-        ("checkout", "demo.py"),
+        pytest.param("checkout", "demo.py", marks=pytest.mark.long),
         ("django_documents", "manage.py test"),
         ("django_documents", "manage.py streamfw check scans.handlers:app"),
         ("live_orders", "-m streamfw.cli check live:app"),
@@ -165,6 +165,7 @@ def test_an_example_with_postgres(release, example, command, database, tmp_path)
     release.now(*command.split(), cwd=tmp_path, **urls)
 
 
+@pytest.mark.long
 def test_the_broker_of_the_guide(release, tmp_path):
     shutil.copytree(release.folder / "examples/file_broker", tmp_path, dirs_exist_ok=True)
     assert " passed" in release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path)

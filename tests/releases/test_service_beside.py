@@ -17,9 +17,9 @@ import pytest
 from streamfw import __version__
 from tests.helpers import PATIENCE, eventually_blocking
 
-from .conftest import HERE, OLD_PYTHON, RELEASES
+from .history import HERE, OLD_PYTHON, RELEASES
 
-pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.timeout(300)]
 
 TABLES = """
 create table placed (number int, version text, gate text, delay int, at float8);
@@ -224,15 +224,13 @@ def variables_for(kind, name, database, request):
 
 
 @pytest.mark.cases("repetition", creator="today")
+@pytest.mark.cases("repetition", kind=["kafka", "rabbit"])
 @pytest.mark.parametrize("creator", ["release", "today"])
 @pytest.mark.parametrize("kind", ["postgres", "kafka", "rabbit"])
 def test_a_deploy_and_its_rollback(release, kind, creator, database, request, tmp_path):
     """The `creator` makes the tables, queues and topics. The other one joins it, runs alone, and is replaced again."""
     name = f"shop-{uuid4().hex[:8]}"
     variables = variables_for(kind, name, database, request)
-    old_variables = variables | release.variables
-    if kind == "rabbit" and creator == "today":
-        old_variables["STREAMFW_BROKERS__DEFAULT__DELIVERY_LIMIT"] = "1000000"  # as the changelog says
     shutil.copy(HERE / "service_beside.py", tmp_path / "shop.py")
     (tmp_path / "calls.jsonl").touch()
     (tmp_path / "copies.txt").touch()
@@ -240,7 +238,7 @@ def test_a_deploy_and_its_rollback(release, kind, creator, database, request, tm
     with psycopg.connect(database.dsn, autocommit=True) as sql, ExitStack() as cleanup:
         sql.execute(TABLES)
         service = Service(name, tmp_path, sql, cleanup)
-        old = Side(f"{RELEASES[release.name]}.0", OLD_PYTHON, old_variables, service)
+        old = Side(f"{RELEASES[release.name]}.0", OLD_PYTHON, variables | release.variables, service)
         new = Side(__version__, sys.executable, variables, service)
         first, second = (old, new) if creator == "release" else (new, old)
 

@@ -1,8 +1,10 @@
-"""Each release stores data on the real servers, and today's code opens it."""
+"""Each release stores data on the real servers, and today's code opens it.
+
+A program that is in the dumps does not run here on SQLite or Postgres.
+"""
 
 import asyncio
 import json
-from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
@@ -12,20 +14,21 @@ from tests.brokers.postgres.wal import stopping
 from tests.brokers.postgres.wal.mirrors import Follower, drop_slots
 from tests.features.django.conftest import make_project as make_project
 from tests.features.sqs.kit import Server, bodies
-from tests.helpers import eventually_blocking
 from tests.services.redis_cluster import own_cluster
 
-from .conftest import HERE, OLDEST, cases_since, only, since
+from . import checks
+from .conftest import cases_since, only, repetition, since
+from .history import HERE, OLDEST
 
-# In one worker, each release is unpacked and compiled once.
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 # The kinds of brokers, each with the first release that stores its data in these tests.
-WITH_RETRIES = dict.fromkeys(["sqlite", "postgres", "mysql", "redis", "postgres-log"], "364d440")
-WITH_RETRIES |= dict.fromkeys(["nats", "redis-cluster"], "d2b1d6aa")
-WITH_QUEUES = WITH_RETRIES | dict.fromkeys(["postgres", "kafka", "rabbit"], OLDEST)
-SINCE_0_7 = dict.fromkeys(["sqlite", "postgres", "mysql", "kafka", "rabbit", "redis", "nats"], "e040d05c")
-SINCE_0_8 = dict.fromkeys(SINCE_0_7, "1a03d5db")
-ON_EACH_STORE = pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
+WITH_RETRIES = dict.fromkeys(["mysql", "redis"], "364d440") | dict.fromkeys(["nats", "redis-cluster"], "d2b1d6aa")
+WITH_QUEUES = WITH_RETRIES | dict.fromkeys(["kafka", "rabbit"], OLDEST)
+WITH_SWITCHES = dict.fromkeys(["mysql", "kafka", "rabbit", "redis", "nats"], "e040d05c")
+EACH_BROKER = ["sqlite", "postgres", "mysql", "kafka", "rabbit", "redis", "nats"]
+WITH_TEMPLATES = dict.fromkeys(EACH_BROKER, "1a03d5db")
+ON_EACH_STORE = pytest.mark.parametrize("kind", ["sqlite", repetition("postgres"), repetition("mysql")])
+ON_MYSQL = pytest.mark.parametrize("kind", ["mysql"])
 STOPS_WITH_A_BOOKMARK = f"""
 import runpy
 from streamfw_postgres.wal import bookmarks
@@ -58,9 +61,8 @@ def url(kind, request, tmp_path, monkeypatch):
     match kind:
         case "sqlite":
             return f"sqlite:///{tmp_path}/released.db"
-        case "postgres" | "postgres-log":
-            monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__AUTO_MIGRATE", "true")  # b6f9a05 does not read it in a URL
-            return request.getfixturevalue("database").dsn
+        case "postgres":
+            return f"{request.getfixturevalue('database').dsn}&auto_migrate=true"
         case "kafka":
             monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__CREATE_TOPICS", "true")
         case "redis" | "redis-cluster" | "nats":
@@ -68,34 +70,22 @@ def url(kind, request, tmp_path, monkeypatch):
     return request.getfixturevalue(kind).url
 
 
+@pytest.mark.cases("repetition", kind="redis-cluster")
 @on_brokers(WITH_QUEUES)
 def test_positions_messages_and_dead_letters(release, kind, url):
-    got = stored_and_opened(release, "queues", url, f"released-{uuid4().hex[:8]}", kind)
-    assert sorted(got) == [[number, f"m{number}", "ключ", "ä", " two\nlines"] for number in (2, 3, 4)]
+    checks.queues(stored_and_opened(release, "queues", url, f"released-{uuid4().hex[:8]}"))
 
 
-@on_brokers(SINCE_0_7)
+@pytest.mark.cases("repetition", kind=["mysql", "kafka", "redis", "nats"])  # the same queues as without a switch
+@on_brokers(WITH_SWITCHES)
 def test_messages_and_dead_letters_of_a_switch(release, kind, url):
-    got = stored_and_opened(release, "switches", url, f"released-{uuid4().hex[:8]}")
-    got.remove([3, "new"])  # a requeued letter has no place in the order
-    assert got == [[1, "placed"], [2, "paid"]]
+    checks.switches(stored_and_opened(release, "switches", url, f"released-{uuid4().hex[:8]}"))
 
 
-@pytest.mark.parametrize("kind", list(SINCE_0_7))
-def test_broadcasts_reach_the_other_release(release, kind, url):
-    program = HERE / "broadcasts_beside.py", url, f"released-{uuid4().hex[:8]}"
-    with ThreadPoolExecutor() as threads:
-        answering = threads.submit(release.then, *program, "answer")
-        assert release.now(*program, "ask") == "КЛЮЧ\n"
-        answering.result()
-
-
+@pytest.mark.cases("repetition", kind="redis-cluster")
 @on_brokers(WITH_RETRIES)
 def test_attempts_order_and_delays(release, kind, url):
-    got = stored_and_opened(release, "retries", url, "released", kind)
-    delayed = [] if kind == "nats" else [["delayed", False]]
-    assert sorted(got) == [*delayed, ["failed", True], ["first", True], ["second", False]]
-    assert got.index(["first", True]) < got.index(["second", False])
+    checks.retries(stored_and_opened(release, "retries", url, "released", kind), has_delays=kind != "nats")
 
 
 @on_brokers({"kafka": OLDEST})
@@ -186,87 +176,65 @@ async def test_stored_leader_epochs_reveal_lost_records(release, kind, own_kafka
     assert json.loads(got) == [[group, [10, 11, 12]] for group in ("commit", "journal", "snapshot")]
 
 
-@pytest.fixture
-def store(kind, request):
-    if kind == "postgres":  # `url` configures the default broker, which is another one here
-        return f"{request.getfixturevalue('database').dsn}&auto_migrate=true"
-    return request.getfixturevalue("url")
-
-
 def in_the_store(release, program, url, *arguments):
     """Return what today's code finds in a store that the release has filled."""
     stored = release.then(HERE / "storing_in_a_store.py", program, "store", url, *arguments)
     return json.loads(release.now(HERE / "storing_in_a_store.py", program, "open", url, *arguments, stdin=stored))
 
 
-@pytest.mark.cases("repetition", apart=True, kind=["postgres", "mysql"])  # the same records
+@since("2c68d70f")
+@ON_MYSQL
+def test_records_of_jobs_and_open_sets(release, kind, url):
+    checks.jobs(in_the_store(release, "jobs", url), release.name)
+
+
 @since("2c68d70f")
 @ON_EACH_STORE
-@pytest.mark.parametrize("apart", [False, True], ids=["as the broker", "beside the broker"])
-def test_records_of_jobs_and_open_sets(release, kind, store, apart, tmp_path):
-    broker = [f"sqlite:///{tmp_path}/broker.db"] if apart else []
-    assert in_the_store(release, "jobs", store, *broker) == {
-        "states": {"done": "done", "dead": "dead", "cancelled": "cancelled", "waiting": "waiting"},
-        "listed": [["waiting", "cancelled", "dead", "done"], 6],
-        "result": "DONE",
-        "progress": {"of": "done"},
-        "error is kept": True,
-        "input and attempts": [None, 0] if release.name == "2c68d70f" else ['"dead"', 1],
-        "ended members": [[1, 1], [0, 0]],
-        "keys of sets hold": True,
-        "results": ["WAITING", [["DONE 0", "OPEN 1", "OPEN 3"], 1], [["WHOLE 0", "WHOLE 1"], 0]],
-        "handled": ["end of half", "end of whole", "open 1", "open 3", "waiting", "whole 0", "whole 1"],
-    }
+def test_records_of_jobs_beside_another_broker(release, kind, url, tmp_path):
+    checks.jobs(in_the_store(release, "jobs", url, f"sqlite:///{tmp_path}/broker.db"), release.name)
 
 
-@pytest.mark.cases(
-    "repetition", case=["another app", "new address", "set aside"], kind="mysql"
-)  # SQLite has every case
-@pytest.mark.cases("repetition", case=["another app", "new address", "set aside"], kind="postgres")
+@since("2c68d70f")
+@ON_MYSQL
+def test_outbox_rows_that_are_plain_delayed_and_unique(release, kind, url):
+    checks.outbox(in_the_store(release, "outbox", url, "same app"))
+
+
 @since("2c68d70f")
 @ON_EACH_STORE
-@pytest.mark.parametrize("case", ["same app", "another app", "new address", "set aside"])
-def test_outbox_rows_that_are_plain_delayed_and_unique(release, kind, store, case):
-    got = in_the_store(release, "outbox", store, case)
-    assert got["placed"] == [["kept", "k"], ["kept", "w"], ["replaced", "n"]]
-    assert got["found"] == [True] * 4
-    plain = [one for one in got["handled"] if one[0].startswith("plain")]
-    assert plain == [[f"plain {number}", f"p{number}", "ключ", "ä"] for number in range(3)]
-    others = sorted(one[:2] for one in got["handled"] if one not in plain)
-    assert others == [[text, text[0]] for text in ("due", "kept", "later", "new", "window")]
+@pytest.mark.parametrize("case", ["set aside", repetition("another app"), repetition("new address")])
+def test_outbox_rows_that_have_waited_for_another_relay(release, kind, url, case):
+    checks.outbox(in_the_store(release, "outbox", url, case))
 
 
-@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # other databases
 @since("d5b3f259")
-@ON_EACH_STORE
-def test_held_outbox_rows(release, kind, store):
-    got = in_the_store(release, "held", store)
-    for name in ("unread", "forbidden", "full"):
-        assert got[name] == [[number, f"{name} {number}", "ключ", "ä"] for number in range(4)]
+@ON_MYSQL
+def test_held_outbox_rows(release, kind, url):
+    checks.held(in_the_store(release, "held", url))
 
 
 @since("d2b1d6aa")
-@ON_EACH_STORE
-def test_paused_groups(release, kind, store):
-    assert in_the_store(release, "pauses", store) == {"while paused": [], "resumed": ["other", "own"]}
+@ON_MYSQL
+def test_paused_groups(release, kind, url):
+    checks.pauses(in_the_store(release, "pauses", url))
 
 
-@pytest.mark.cases("repetition", sender="tracked", kind=["postgres", "mysql"])  # the same table
 @since("d2b1d6aa")
 @ON_EACH_STORE
 @pytest.mark.parametrize("sender", ["outbox", "tracked"])
-def test_marks_of_publishes(release, kind, store, sender, tmp_path):
-    got = in_the_store(release, "marks", store, f"sqlite:///{tmp_path}/other.db", sender)
+def test_marks_of_publishes(release, kind, url, sender, tmp_path):
+    got = in_the_store(release, "marks", url, f"sqlite:///{tmp_path}/other.db", sender)
     assert got == [["same send", True], ["second", True]]
 
 
 @since("1a03d5db")
-@ON_EACH_STORE
-def test_a_waiting_refund_and_the_mark_of_a_finished_one(release, kind, store):
-    assert in_the_store(release, "refunds", store) == [[2, "no way"]]
+@ON_MYSQL
+def test_a_waiting_refund_and_the_mark_of_a_finished_one(release, kind, url):
+    checks.refunds(in_the_store(release, "refunds", url))
 
 
-@on_brokers(SINCE_0_8)
+@pytest.mark.cases("repetition", kind=EACH_BROKER[1:])
+@on_brokers(WITH_TEMPLATES)
 def test_messages_and_waiting_refunds_of_a_template(release, kind, url):
     arguments = url, f"released-{uuid4().hex[:8]}"
     release.then(HERE / "storing_tenants.py", "store", *arguments)
@@ -276,9 +244,9 @@ def test_messages_and_waiting_refunds_of_a_template(release, kind, url):
 
 @since("1a03d5db")
 @ON_EACH_STORE
-def test_rows_marks_and_messages_of_joined_sessions(release, kind, store):
-    assert json.loads(release.then(HERE / "storing_joined.py", store, "1")) == {"sales": [1], "sold": [1]}
-    assert json.loads(release.now(HERE / "storing_joined.py", store, "1", "2")) == {"sales": [1, 2], "sold": [2]}
+def test_rows_marks_and_messages_of_joined_sessions(release, kind, url):
+    assert json.loads(release.then(HERE / "storing_joined.py", url, "1")) == {"sales": [1], "sold": [1]}
+    assert json.loads(release.now(HERE / "storing_joined.py", url, "1", "2")) == {"sales": [1, 2], "sold": [2]}
 
 
 @since("3bc780cc")
@@ -288,10 +256,10 @@ def test_marks_whose_scope_is_a_member_of_an_enum(release, tmp_path):
     assert release.now(*program) == "0 0\n"
 
 
-@pytest.mark.cases("repetition", named_in="environment", kind=["postgres", "mysql", "kafka", "rabbit", "redis", "nats"])
+@pytest.mark.cases("repetition", kind=EACH_BROKER[1:])
 @only("372bb896")  # the last release that runs an app without a name
-@pytest.mark.parametrize("kind", list(SINCE_0_7))
-@pytest.mark.parametrize("named_in", ["code", "environment"])
+@pytest.mark.parametrize("kind", EACH_BROKER)
+@pytest.mark.parametrize("named_in", ["code", repetition("environment")])
 def test_the_name_default_keeps_what_an_app_without_a_name_has_stored(release, kind, url, named_in, tmp_path):
     store = url if kind in ("sqlite", "postgres", "mysql") else f"sqlite:///{tmp_path}/store.db"
     program = HERE / "storing_without_a_name.py"
@@ -345,15 +313,12 @@ def project(kind, make_project):
     made = make_project(kind)
     made.write({"shop/tasks.py": (HERE / "storing_task_options.py").read_text()})
     made.settings("""
-        _OPTIONS = {
-            "tasks": {"shop.tasks.unique": {"unique": True}, "shop.tasks.locked": {"lock": "customer-{customer}"}},
-        }
+        _OPTIONS = {"tasks": {"shop.tasks.unique": {"unique": True}}}
         TASKS = {"default": {"BACKEND": "streamfw.integrations.django.tasks.Backend", "OPTIONS": _OPTIONS}}
     """)
     return made
 
 
-@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # other databases
 @since("d2b1d6aa")
 @ON_EACH_STORE
 def test_schedules_and_unique_keys_of_tasks(release, kind, project):
@@ -368,15 +333,3 @@ def test_schedules_and_unique_keys_of_tasks(release, kind, project):
     table = "streamfw.schedule" if kind == "postgres" else "streamfw_schedule"
     project.sql(f"update {table} set fired = fired - 400 * 86400")
     assert call_in(project, release.now, "open_stored") == waiting_ids
-
-
-@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # other databases
-@ON_EACH_STORE
-def test_a_task_waits_for_a_lock_that_the_release_holds(release, kind, project):
-    with ThreadPoolExecutor() as threads:
-        holder = threads.submit(call_in, project, release.then, "hold_lock")
-        eventually_blocking(lambda: holder.done() or (project.path / "held").exists(), 120)
-        assert not holder.done(), holder.result()
-        project.settings('TASKS["default"]["QUEUES"] = ["default", "other"]')  # the holder does not read the new queue
-        assert json.loads(call_in(project, release.now, "wait_for_lock")) == [False]
-        holder.result()

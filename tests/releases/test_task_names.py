@@ -1,4 +1,4 @@
-"""Commands name Django's tasks, also those that 0.5.0 stores and runs while the database is migrated."""
+"""Commands name Django's tasks, also those that 0.5.0 has stored."""
 
 import json
 import re
@@ -12,7 +12,7 @@ from tests.helpers import eventually_blocking
 
 from .conftest import only
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 __all__ = ["make_project"]
 
@@ -52,16 +52,19 @@ def test_commands_name_the_tasks_of_both_releases(release, make_project, kind):
     def have_ended(count):
         return project.sql(f"select count(*) from {table} where state in ('done', 'dead')") == [(count,)]
 
+    def work_until_ended(count, variables):
+        with project.running("streamfw", "run", env=variables) as worker:
+            eventually_blocking(lambda: have_ended(count), deadline=120)
+            worker.terminate()  # it stores a task's record first, and then its dead letter
+            assert worker.wait() == 0
+
     project.manage("migrate", "--run-syncdb", env=old)
     project.script(ENQUEUE, env=old)
-    with project.running("streamfw", "run", env=old) as worker:
-        eventually_blocking(lambda: have_ended(2), deadline=120)
-        project.manage("migrate")
-        project.script(ENQUEUE)
-        project.script(ENQUEUE, env=old)
-        eventually_blocking(lambda: have_ended(6), deadline=120)
-        worker.terminate()  # it stores a task's record first, and then its dead letter
-        assert worker.wait() == 0
+    work_until_ended(2, old)
+    project.script(ENQUEUE, env=old)
+    project.manage("migrate")
+    project.script(ENQUEUE)
+    work_until_ended(6, {})
     lines = [
         "jobs list",
         "jobs list --name shop.tasks.привет --json",

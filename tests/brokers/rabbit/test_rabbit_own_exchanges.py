@@ -11,7 +11,7 @@ from streamfw_rabbit import Exchange, RabbitQueue
 from streamfw_rabbit.amqp.message_headers import DETOURS_HEADER, routes_before_detours
 from tests.features.inbox.test_inbox_names import counted
 from tests.helpers import eventually
-from tests.releases.test_details_beside import database_of
+from tests.releases.sql_databases import database_of
 
 from .detours import QUEUE, declare_loop, declare_way_back
 

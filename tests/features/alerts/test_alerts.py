@@ -2,7 +2,6 @@
 
 import re
 import subprocess
-import tarfile
 from importlib.resources import files
 from pathlib import Path
 
@@ -24,7 +23,8 @@ from streamfw_postgres import Log, SlotWatch, Wal
 from tests.brokers.postgres.wal import conftest as wal
 from tests.brokers.postgres.wal.kit import app_of
 from tests.helpers import eventually
-from tests.releases.conftest import SUPPORTED, archive_of, cases_since
+from tests.releases.conftest import cases_since
+from tests.releases.history import SUPPORTED, source_of
 
 from .promtool import promtool
 
@@ -163,9 +163,7 @@ def test_opentelemetry_exports_every_metric_of_the_rules():
 async def test_todays_and_saved_rules_on_the_whole_output_of_an_app(rules, tmp_path):
     file = FILE
     if rules != "today":
-        file = tmp_path / "saved.yaml"
-        with tarfile.open(archive_of(rules)) as archive:
-            file.write_bytes(archive.extractfile("streamfw/observe/alerts.yaml").read())
+        file = source_of(rules) / "packages/streamfw/observe/alerts.yaml"
 
     @subscriber("parcels")
     async def ship(order: int) -> None: ...

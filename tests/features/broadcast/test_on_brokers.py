@@ -22,7 +22,7 @@ from streamfw_postgres.consume import group
 from tests.generated.guarantees.forms import FORMS
 from tests.generated.guarantees.links import way_to
 from tests.helpers import PATIENCE, eventually
-from tests.releases.conftest import RELEASES
+from tests.releases.history import RELEASES
 
 DATABASES = ["sqlite_lease", "postgres_lease", "mysql_lease"]
 SERVERS = ["kafka_plain", "rabbit_quorum", "redis", "nats"]

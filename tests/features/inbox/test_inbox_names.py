@@ -15,7 +15,7 @@ from tests.brokers.kafka import kafka_apps
 from tests.brokers.kafka.kafka_kit import new_name
 from tests.brokers.nats import kit as nats_kit
 from tests.helpers import eventually
-from tests.releases.test_details_beside import database_of
+from tests.releases.sql_databases import database_of
 
 EVENTS = Exchange("events", "topic")
 TOPICS = Topic("orders.paid", pattern=r"orders\..+")

@@ -13,7 +13,7 @@ from streamfw.message import SEND_HEADER, STAMP_HEADER, Headers, Outgoing
 from streamfw_rabbit import RabbitQueue
 from tests.brokers.rabbit.detours import declare_loop
 from tests.helpers import eventually
-from tests.releases.test_details_beside import database_of
+from tests.releases.sql_databases import database_of
 
 databases = pytest.mark.parametrize("kind", ["sqlite", "mysql", "postgres"])
 

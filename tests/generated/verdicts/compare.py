@@ -1,7 +1,7 @@
 """Runs the samples and generated programs on the last release and on today's code. Prints those that end differently.
 
 The model changes with the manual, so it cannot tell that a new rule breaks a released program. Each printed program
-must have ended wrongly on the release, or have an upgrade step in the changelog.
+must have ended wrongly on the release, or have an upgrade step in the changelog. The release comes from git's history.
 """
 
 import argparse
@@ -13,9 +13,8 @@ import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
-from tests.releases.conftest import NEWEST, RELEASES, ROOT, Release
+from tests.releases.history import NEWEST, RELEASES, ROOT, source_of
 
 from .programs import Program, generate
 from .samples import SAMPLES
@@ -86,8 +85,7 @@ def main() -> int:
     options = parser.parse_args()
 
     runs = chosen_runs(range(options.first, options.first + options.seeds))
-    with TemporaryDirectory() as folder:
-        reports = differences(Release(NEWEST, Path(folder)).packages, runs)
+    reports = differences(source_of(NEWEST) / "packages", runs)
     print(*reports, f"{len(reports)} of {len(runs)} programs end differently than on {RELEASES[NEWEST]}", sep="\n\n")
     return 1 if reports else 0
 

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from tests.releases.conftest import ROOT
+from tests.releases.history import ROOT
 
 from .compare import PLACES, differences
 from .programs import Program

@@ -33,9 +33,9 @@ from tests.brokers.kafka.kafka_apps import (
 )
 from tests.brokers.kafka.kafka_kit import desk, read
 from tests.helpers import eventually, pumps_of
-from tests.releases.conftest import OLD_PYTHON
 from tests.releases.conftest import release as release
 from tests.releases.conftest import unpack as unpack
+from tests.releases.history import OLD_PYTHON
 
 repetition = pytest.mark.repetition
 

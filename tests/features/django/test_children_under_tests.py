@@ -1,4 +1,4 @@
-"""Django's tests of handlers with ``run_in="process"`` pass on the supported releases, and on today's code."""
+"""Django's tests of handlers with ``run_in="process"``."""
 
 import pytest
 
@@ -85,13 +85,8 @@ def project(tmp_path):
 
 @pytest.mark.cases("repetition", in_file=[True])  # the other kind of test database
 @pytest.mark.parametrize("in_file", [False, True])
-def test_they_pass_today_and_leave_the_real_database_alone(project, in_file):
+def test_they_pass_and_leave_the_real_database_alone(project, in_file):
     if in_file:
         project.settings('DATABASES["default"]["TEST"] = {"NAME": "test.sqlite3"}')
     project.manage("test", "tests")
     assert not (project.path / "db.sqlite3").exists()
-
-
-@pytest.mark.repetition  # releases do not change
-def test_they_passed_on_the_release(project, release):
-    release.then("manage.py", "test", "tests", cwd=project.path, DJANGO_SETTINGS_MODULE="settings")

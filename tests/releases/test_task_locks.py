@@ -17,7 +17,6 @@ from .conftest import repetition, since
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(300),
-    pytest.mark.xdist_group("releases"),
     pytest.mark.parametrize("kind", ["sqlite", repetition("postgres"), repetition("mysql")]),
 ]
 
@@ -85,7 +84,7 @@ def enqueue(project, *queues):
     """)
 
 
-@pytest.mark.parametrize("holder", ["old", "new"])
+@pytest.mark.parametrize("holder", ["old", repetition("new")])
 def test_an_old_and_a_new_process_keep_a_lock_together(release, project, holder):
     first, second = (release.variables, {}) if holder == "old" else ({}, release.variables)
     enqueue(project, "default", "mail")
@@ -98,6 +97,7 @@ def test_an_old_and_a_new_process_keep_a_lock_together(release, project, holder)
     assert [line.split()[0] for line in log_of(project) if line != "plain"] == ["begin", "end"] * 20
 
 
+@pytest.mark.long
 @since("e040d05c")
 def test_tasks_that_waited_in_a_killed_release_run_with_their_first_attempt(release, project):
     project.settings(SHORT_LEASES)

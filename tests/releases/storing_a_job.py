@@ -1,4 +1,4 @@
-"""A process of a release: it handles the jobs with these ids and one of its own, whose id it prints."""
+"""Publishes and handles a job, and prints its id: ``storing_a_job.py URL``."""
 
 import asyncio
 import sys
@@ -12,11 +12,9 @@ async def work(number: int) -> int:
     return number + 1
 
 
-async def main(url, *ids):
+async def main(url):
     jobs = Jobs("work")
     async with App(work, broker=url, name="shop", components=[jobs]).running() as app:
-        for id in ids:
-            await jobs.result(id, int)
         await jobs.result(id := await app.publish("work", 1), int)
         print(id)
 

@@ -1,4 +1,4 @@
-"""Like `marks_beside`, for RabbitMQ. A message whose text ends with ``:detour`` first passes the queue's retry loop."""
+"""Like `storing_marks`, for RabbitMQ. A message that ends with ``:detour`` first passes the queue's retry loop."""
 
 import asyncio
 import json
