@@ -28,7 +28,7 @@ from streamfw.engine.assembly.calls.signature import return_types
 from streamfw.engine.assembly.compiled import Compiled, Handler
 from streamfw.message import CORRELATION_ID, REPLY_TO, Message
 from streamfw.outbox.relay import Relay
-from streamfw.util.functions import function_of
+from streamfw.util.functions import annotated_function_of
 from streamfw.util.signatures import hints_of, signature_of
 from streamfw.vocabulary.cases import OTHERWISE
 from streamfw.vocabulary.declaration import Declaration
@@ -140,7 +140,7 @@ class _DocumentBuilder:
         replies = self._reply_types(declaration)
         # Fields whose value is None or empty are left out below.
         optional_fields = {
-            "description": inspect.cleandoc(function_of(declaration.handler).__doc__ or ""),
+            "description": inspect.cleandoc(annotated_function_of(declaration.handler).__doc__ or ""),
             "reply": replies and self._add_reply(subscriber.broker, handler_name, replies, declaration.where),
             "x-streamfw-group": None if is_broadcast(subscription.name) else subscription.group,
             "x-streamfw-case": declaration.switch
@@ -326,7 +326,7 @@ def _header_of_case(declaration: Declaration) -> Iterator[tuple[str, object, boo
 
 def _header_parameters(handler: Callable[..., object]) -> Iterator[tuple[str, object, bool]]:
     """Yield the name and annotation of each header that a handler takes, and whether it is required."""
-    hints = hints_of(function_of(handler))
+    hints = hints_of(annotated_function_of(handler))
     bound_keywords = handler.keywords if isinstance(handler, partial) else {}
     for name, parameter in signature_of(handler).parameters.items():
         # Look for ``Annotated[T, Header(..)]``, also inside a union. An argument that a `partial` has bound is no

@@ -9,7 +9,17 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any, Final, Literal, TypeAlias
 
-__all__ = ["ATTRIBUTE", "RunIn", "RunLocation", "function_of", "is_async", "location_of", "name_of", "run_location_of"]
+__all__ = [
+    "ATTRIBUTE",
+    "RunIn",
+    "RunLocation",
+    "annotated_function_of",
+    "function_of",
+    "is_async",
+    "location_of",
+    "name_of",
+    "run_location_of",
+]
 
 ATTRIBUTE: Final = "__streamfw_subscriptions__"
 """The attribute in which `@subscriber` stores its declarations on a handler."""
@@ -36,6 +46,17 @@ def function_of(handler: Callable[..., Any]) -> Callable[..., Any]:
     while isinstance(handler, functools.partial):
         handler = handler.func
     return handler if inspect.isroutine(handler) or isinstance(handler, type) else type(handler).__call__
+
+
+def annotated_function_of(handler: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the function whose annotations belong to the signature of `handler`.
+
+    If a decorator has made an object, such as by `functools.update_wrapper`, that is the function which it wraps.
+    """
+    while isinstance(handler, functools.partial):
+        handler = handler.func
+    wrapped = None if inspect.isroutine(handler) else getattr(handler, "__wrapped__", None)
+    return function_of(handler) if wrapped is None else annotated_function_of(wrapped)
 
 
 def name_of(handler: Callable[..., Any]) -> str:

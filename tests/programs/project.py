@@ -2,6 +2,7 @@
 
 import ast
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -62,6 +63,15 @@ class Process:
             error.add_note(self._report())
             raise
 
+    def stop_after(self, lines):
+        """Press Ctrl-C when the process has printed so many lines, and return all that it has printed, as lines."""
+        self.until(lambda: self.output.count("\n") >= lines)
+        return self.stop().splitlines()
+
+    def address(self):
+        """Wait until a web server has said where it listens, and return that URL."""
+        return self.until(lambda: re.search(r"(http://127\.0\.0\.1:[1-9]\d*)\D", self.output + self.errors))[1]
+
     def wait(self, code=0):
         """Wait until the process ends with this exit code, and return its output."""
         try:
@@ -110,6 +120,14 @@ class Project:
 
     def use_broker(self, url, name="default"):
         self.variables[f"STREAMFW_BROKERS__{name.upper()}__URL"] = url
+
+    def use_postgres(self, database):
+        """Name a database in the variables that the drivers of Postgres read."""
+        self.variables["PGHOST"] = database.host
+        self.variables["PGPORT"] = str(database.port)
+        self.variables["PGUSER"] = database.user
+        self.variables["PGPASSWORD"] = database.password
+        self.variables["PGDATABASE"] = database.database
 
     def start(self, *command, **variables):
         """Start a command, such as ``python shop.py`` or ``streamfw run shop:app``."""

@@ -33,7 +33,7 @@ from streamfw.engine.publishing.sync_publisher import SyncPublisher
 from streamfw.errors import BuildError
 from streamfw.jobs.progress import PROGRESS, Progress
 from streamfw.message import Message
-from streamfw.util.functions import RunLocation, function_of
+from streamfw.util.functions import RunLocation, annotated_function_of
 from streamfw.util.signatures import hints_of, signature_of, undefined_name_in
 from streamfw.vocabulary.cases import IN_SWITCHES
 from streamfw.vocabulary.declaration import ATTRIBUTE
@@ -215,7 +215,7 @@ class ParameterReader:
         """Return the parameters with their evaluated annotations, except those that a `functools.partial` fills."""
         bound_keywords = self.handler.keywords if isinstance(self.handler, functools.partial) else {}
         try:
-            hints = hints_of(function_of(self.handler))
+            hints = hints_of(annotated_function_of(self.handler))
             self.hints = hints
             declared = signature_of(self.handler).parameters.values()
             self.defaults = tuple((one.name, one.default) for one in declared if one.default is not one.empty)
@@ -239,7 +239,7 @@ class ParameterReader:
 
     def _require_type(self, parameter: Parameter, hint: object) -> None:
         """Raise `NameError` if an annotation has an undefined name, unless a provider supplies the value anyway."""
-        function = function_of(self.handler)
+        function = annotated_function_of(self.handler)
         undefined = undefined_name_in(hint, function)
         if undefined is None:
             return

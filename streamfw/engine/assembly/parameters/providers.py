@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from streamfw.codec.type_hints import split_markers
 from streamfw.util.aliases import without_aliases
-from streamfw.util.functions import function_of, name_of
+from streamfw.util.functions import annotated_function_of, name_of
 from streamfw.util.signatures import signature_of
 
 OVERRIDES: Final[ContextVar[Mapping[Any, Callable[..., Any]]]] = ContextVar("streamfw_overrides")
@@ -96,7 +96,7 @@ class Provider:
 
         Like FastAPI, return it unchanged if it has a name that only a type checker imports.
         """
-        function = inspect.unwrap(function_of(typing.get_origin(self.call) or self.call))
+        function = inspect.unwrap(annotated_function_of(typing.get_origin(self.call) or self.call))
         namespace = vars(sys.modules.get(function.__module__, sys))
         if isinstance(function, type):  # it may inherit its constructor from another module
             init = inspect.unwrap(inspect.getattr_static(function, "__init__"))

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Annotated, get_args, get_origin
 
-from streamfw.util.functions import function_of
+from streamfw.util.functions import annotated_function_of
 from streamfw.util.signatures import hints_of, signature_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.parameters import UnitConnection
@@ -72,7 +72,7 @@ def sessions_of(declaration: Declaration) -> list[type]:
 def needs_transaction(declaration: Declaration) -> bool:
     """Return whether a handler has a required parameter that only a transaction can fill."""
     with suppress(Exception):  # `ParameterReader` reports annotations that cannot be evaluated.
-        hints = hints_of(function_of(declaration.handler))
+        hints = hints_of(annotated_function_of(declaration.handler))
         for name, parameter in signature_of(declaration.handler).parameters.items():
             hint = hints.get(name)
             is_required = parameter.default is parameter.empty and _without_optional(hint) is hint
@@ -91,7 +91,7 @@ def _parameter_hints(declaration: Declaration) -> list[object]:
     skipped = ("return", *(declaration.handler.keywords if isinstance(declaration.handler, partial) else ()))
     all_hints: list[object] = []
     with suppress(Exception):  # `ParameterReader` reports annotations that cannot be evaluated.
-        hints = hints_of(function_of(declaration.handler))
+        hints = hints_of(annotated_function_of(declaration.handler))
         all_hints += [hint for name, hint in hints.items() if name not in skipped]
         # (annotation, default) of each parameter. For an entry of `dependencies`, the marker stands for both.
         uses = [

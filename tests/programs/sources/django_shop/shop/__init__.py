@@ -1,0 +1,1 @@
+"""A Django project with a view, a handler and a task."""
