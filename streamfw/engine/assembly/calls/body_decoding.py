@@ -11,8 +11,9 @@ from typing import Any, NamedTuple, TypeAlias, get_args, get_origin
 
 from streamfw.codec import Codec, KeyedDecoder
 from streamfw.engine.assembly.parameters.message_hints import is_message_list, mentions_message
-from streamfw.engine.assembly.parameters.parameter_reader import ParameterReader, may_be_none
-from streamfw.message import Message, Tombstone
+from streamfw.engine.assembly.parameters.parameter_reader import ParameterReader
+from streamfw.engine.runtime.body_decoder import body_decoder
+from streamfw.message import Message
 
 SourceDecoderLookup: TypeAlias = Callable[[Any], Callable[[Any], Any] | None]
 """Returns a source's own decoder for an annotation, or None if the codec decodes the bodies of that source."""
@@ -48,22 +49,11 @@ def choose_body_decoding(
         hint = get_args(hint)[0]  # the type of one message's body
     try:
         source_decoder = source_decoder_for(hint)
-        # Like ``bytes``, ``bytes | None`` means the unchanged body.
-        is_optional_bytes = may_be_none(hint) and set(get_args(hint)) == {bytes, type(None)}
-        decode = source_decoder or codec.decoder(bytes if is_optional_bytes else hint)
+        decode = body_decoder(hint, codec, source_decoder)
     except Exception as error:  # msgspec raises TypeError, and a custom codec may raise anything.
         undecodable = f"parameter {name!r}: a body cannot be decoded as {hint!r}: {error}"
         reader.add_error(reader.foreign_mistake(name, hint) or undecodable)
         return BodyDecoding()
     # A child process has neither the source's decoder nor the message's key.
     child_can_decode = source_decoder is None and not reader.is_batch and not isinstance(decode, KeyedDecoder)
-    if may_be_none(hint):
-        decode = _tombstone_as_none(decode)
     return BodyDecoding(decode, hint, in_child=child_can_decode and reader.place == "process")
-
-
-def _tombstone_as_none(decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Wrap `decode` so that a tombstone, a message without a body, gives None."""
-    if isinstance(decode, KeyedDecoder):
-        return KeyedDecoder(lambda body, key: None if isinstance(body, Tombstone) else decode(body, key))
-    return lambda body: None if isinstance(body, Tombstone) else decode(body)

@@ -37,6 +37,7 @@ from typing import Any
 import msgspec
 
 from streamfw.codec import decoded, undecoded
+from streamfw.engine.runtime.body_decoder import body_decoder
 from streamfw.errors import NotRunning
 from streamfw.errors.task_method_hints import explain_task_method
 from streamfw.errors.tracebacks import summary_of
@@ -46,6 +47,7 @@ from streamfw.private.django import under_django_tests
 from streamfw.util import handler_process
 from streamfw.util.django_setup import set_up_django
 from streamfw.util.forks import reset_in_forks
+from streamfw.util.functions import annotated_function_of
 from streamfw.util.signatures import hints_of
 
 from .call_wrapper import around_call
@@ -239,8 +241,7 @@ def _import_handler(target: Target) -> Callable[..., Any]:
     codec = target.codec
     if body_parameter is None or codec is None:
         return typing.cast(Callable[..., Any], function)
-    hint = hints_of(function)[body_parameter]
-    decode = codec.decoder(hint)
+    decode = body_decoder(hints_of(annotated_function_of(function))[body_parameter], codec)
 
     def decode_and_call(*args: Any, **kwargs: Any) -> Any:
         try:
