@@ -7,7 +7,7 @@ then runs for each message.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, get_args
+from typing import Annotated, Any
 
 import msgspec
 
@@ -18,6 +18,7 @@ from streamfw.codec.pydantic_bodies import (
     is_pydantic_constraint,
     type_adapter,
 )
+from streamfw.codec.type_hints import union_members
 from streamfw.codec.value_free_text import describe_without_values
 from streamfw.errors import ArgumentError
 from streamfw.errors.message_errors import with_log_text
@@ -41,7 +42,7 @@ def header_getter(
     An `optional` header that is missing has the value `default`. `if_binary` is the advice for one that is no text.
     """
     convert: Callable[[Headers], Any] | None = None  # None for `str`, which needs only a decode
-    allowed_types = {member for member in get_args(value_type) or (value_type,) if member is not type(None)}
+    allowed_types = {member for member in union_members(value_type) if member is not type(None)}
     if allowed_types == {bytes}:
         convert = lambda headers: headers.raw(name)  # noqa: E731
     elif allowed_types != {str}:
