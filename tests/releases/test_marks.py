@@ -74,8 +74,8 @@ def test_the_marks_of_names_and_detours(release, handled):
     assert handled(release.now, f"{old} paid:1:detour {new} paid:3") == again + new
 
 
+@pytest.mark.long
 @pytest.mark.rabbit
-@pytest.mark.cases("repetition", kind=["mysql", "postgres"])  # other databases
 @since("e040d05c")
 @pytest.mark.parametrize("kind", ["sqlite", "mysql", "postgres"])
 def test_marks_count_after_per_name_is_turned_off_and_on(release, handled):

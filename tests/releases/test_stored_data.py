@@ -155,6 +155,7 @@ async def test_a_bookmark_within_a_transaction(release, database):
         await sql.close()
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 @on_brokers({"kafka": "d2b1d6aa"})
 async def test_stored_leader_epochs_reveal_lost_records(release, kind, own_kafka, database):
