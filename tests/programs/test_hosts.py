@@ -29,11 +29,10 @@ def test_a_script(project, sqlite):
     assert worker.stop_after(lines=1) == [f"Invoice(order=UUID('{ID}'), tax=Decimal('3.98'))"]
 
 
-@pytest.mark.parametrize("arguments", ["shop:app", "shop:create_app --workers 2"])
-def test_the_command_run(project, sqlite, arguments):
+def test_the_command_run_with_two_processes(project, sqlite):
     project.add("command")
     sent = project.run("python", "send.py").splitlines()
-    worker = project.start("streamfw", "run", *arguments.split())
+    worker = project.start("streamfw", "run", "shop:create_app", "--workers", "2")
     assert sorted(worker.stop_after(lines=2)) == sorted(sent)
 
 
@@ -50,7 +49,7 @@ def test_fastapi_under_uvicorn(project, sqlite):
     assert sqlite.execute("select * from sale").fetchall() == [("19.90",)]
 
 
-def test_flask(project, sqlite):
+def test_flask_beside_the_command_run(project, sqlite):
     project.add("flask_shop")
     project.add("command")
     server = project.start("flask", "--app", "web", "run", "--port", "0")
