@@ -56,10 +56,10 @@ async def store_all(commit, kind, url):
     return results.get("jobs")
 
 
-async def open_all(commit, kind, url, sets):
-    """Return what each program finds, by its name."""
+async def open_all(names, url, sets):
+    """Return what each of these programs finds, by its name."""
     found = {}
-    for name in reversed(programs_of(commit, kind)):
+    for name in reversed(names):
         if name == "jobs":
             found[name] = await run(name, False, url, sets=sets)
         else:

@@ -5,17 +5,14 @@ import json
 import pytest
 
 from . import checks, dumps
-from .dumped_programs import PROGRAMS, open_all
+from .conftest import cases_since
+from .dumped_programs import PROGRAMS, open_all, programs_of
 from .history import RELEASES, releases_since
 from .sql_databases import Sqlite, publish, words
 
 
-def on_releases(kind):
-    return pytest.mark.parametrize("commit", releases_since(dumps.FIRST_RELEASES[kind]), ids=RELEASES.get)
-
-
 def check_all(found, commit):
-    assert "queues" in found
+    assert found
     for name, got in json.loads(json.dumps(found)).items():  # as a process would print it
         function = PROGRAMS[name].function
         if function == "jobs":
@@ -24,12 +21,12 @@ def check_all(found, commit):
             getattr(checks, function)(got)
 
 
-@on_releases("sqlite")
+@pytest.mark.parametrize("commit", releases_since(dumps.FIRST_RELEASES["sqlite"]), ids=RELEASES.get)
 async def test_sqlite(commit, tmp_path):
     """The upgraded tables must also be like new ones."""
     upgraded = Sqlite(tmp_path / "released.db")
     sets = dumps.load_sqlite(commit, upgraded.path)
-    check_all(await open_all(commit, "sqlite", f"{upgraded.url}?synchronous=normal", sets), commit)
+    check_all(await open_all(programs_of(commit, "sqlite"), f"{upgraded.url}?synchronous=normal", sets), commit)
 
     new = Sqlite(tmp_path / "new.db")
     await publish(new)
@@ -37,11 +34,23 @@ async def test_sqlite(commit, tmp_path):
     assert upgraded.sql("select version, compatible from streamfw_format") == [(1, 1)]
 
 
-@pytest.mark.postgres
-@on_releases("postgres")
-async def test_postgres(commit, database):
+async def check_on_postgres(names, commit, database):
     sets = await dumps.load_postgres(commit, database)
-    check_all(await open_all(commit, "postgres", f"{database.dsn}&auto_migrate=true", sets), commit)
+    check_all(await open_all(names, f"{database.dsn}&auto_migrate=true", sets), commit)
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("commit", RELEASES, ids=RELEASES.get)
+async def test_the_migrations_and_the_queues_of_postgres(commit, database):
+    await check_on_postgres(["queues"], commit, database)
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("commit", cases_since("364d440"), ids=RELEASES.get)  # each costs over two seconds of CPU
+async def test_the_other_programs_on_postgres(commit, database):
+    names = programs_of(commit, "postgres")
+    names.remove("queues")
+    await check_on_postgres(names, commit, database)
 
 
 def test_loading_moves_the_times_of_rows_and_nothing_else():

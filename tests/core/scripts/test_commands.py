@@ -146,7 +146,7 @@ def test_the_workflow_has_a_job_for_each_broker():
 
 
 @pytest.mark.parametrize(
-    ("words", "installed"), [("test", ["test"]), ("test-all BROKER=kafka", ["test", "kafka-server"])]
+    ("words", "installed"), [("test", ["test"]), ("test-all BROKER=kafka", ["test", "kafka-server", "releases"])]
 )
 def test_a_target_installs_only_what_it_needs(words, installed):
     recipes = run("make", "--dry-run", "--always-make", *words.split()).stdout
