@@ -21,7 +21,6 @@ def post(server, order):
     return httpx.post(f"{server.address()}/orders", json=order, timeout=PATIENCE, trust_env=False)
 
 
-@pytest.mark.slice
 def test_a_script(project, sqlite):
     project.add("script")
     project.run("streamfw", "publish", "orders", json.dumps(ORDER))

@@ -37,7 +37,7 @@ def url(request, project, migrated, server):
     return f"sqlite:///{project.folder}/shop.db"
 
 
-@pytest.mark.cases("slice", server="postgres", library="blocking_driver", argument="psycopg")
+@pytest.mark.cases("slice", argument="sqlite3")
 @pytest.mark.parametrize(("server", "library", "argument"), CASES)
 async def test_only_committed_messages_arrive(project, url, library, argument):
     received = []
