@@ -35,10 +35,11 @@ def test_each_handler_gets_its_own_headers(project, postponed):
     ]
 
 
-def test_the_text_of_a_header_is_not_passed_as_a_list(project):
+def test_a_list_takes_each_value_of_a_header(project):
     project.add("headers")
-    worker = project.start("python", "several_values.py")
-    assert worker.stop_after(lines=1) == ["ArgumentError: header 'tags': Expected `array`, got `str`"]
+    assert project.run("python", "several_values.py").splitlines() == [
+        "['gift'] [1, 2] [IPv4Address('192.0.2.1'), IPv4Address('192.0.2.2')] IPv4Address('192.0.2.2')"
+    ]
 
 
 @pytest.mark.parametrize(("library", "postponed"), [("depends", True), ("dishka", False)])

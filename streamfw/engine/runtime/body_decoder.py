@@ -1,7 +1,5 @@
 """Makes the decoder for a handler's body. The build and a handler's child process both use it, so that they agree."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import NoneType
 from typing import Any, get_args

@@ -7,7 +7,8 @@ then runs for each message.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any
+from functools import partial
+from typing import Annotated, Any, get_args, get_origin
 
 import msgspec
 
@@ -16,9 +17,11 @@ from streamfw.codec.pydantic_bodies import (
     describe_decode_error,
     find_pydantic_parts,
     is_pydantic_constraint,
+    lenient_validator,
     type_adapter,
 )
-from streamfw.codec.type_hints import union_members
+from streamfw.codec.standard_types import standard_types_in
+from streamfw.codec.type_hints import split_markers, union_members, without_none
 from streamfw.codec.value_free_text import describe_without_values
 from streamfw.errors import ArgumentError
 from streamfw.errors.message_errors import with_log_text
@@ -45,6 +48,8 @@ def header_getter(
     allowed_types = {member for member in union_members(value_type) if member is not type(None)}
     if allowed_types == {bytes}:
         convert = lambda headers: headers.raw(name)  # noqa: E731
+    elif _is_list(value_type):
+        convert = _list_converter(name, value_type)
     elif allowed_types != {str}:
         convert = _pydantic_converter(name, value_type) or (
             lambda headers: msgspec.convert(_header_text(headers, name), value_type, strict=False, dec_hook=decode_date)
@@ -83,9 +88,36 @@ def _header_text(headers: Headers, name: str) -> str:
     return (headers.raw(name) or b"").decode()
 
 
+def _is_list(value_type: object) -> bool:
+    bare_type = without_none(split_markers(value_type)[0])
+    return (get_origin(bare_type) or bare_type) is list
+
+
+def _needs_pydantic(value_type: object) -> bool:
+    return find_pydantic_parts(value_type) is not None or bool(standard_types_in(value_type))
+
+
+def _list_converter(name: str, value_type: Any) -> Callable[[Headers], Any]:
+    """Return a function that reads all values of the header, as FastAPI does for a list."""
+    takes_bytes = get_args(without_none(split_markers(value_type)[0])) == (bytes,)
+    validate: Callable[[object], object] = partial(msgspec.convert, type=value_type, strict=False, dec_hook=decode_date)
+    if _needs_pydantic(value_type):
+        validate = lenient_validator(value_type)
+
+    def convert(headers: Headers) -> object:
+        raw_values = [value for value in headers.all(name) if value is not None]
+        values = raw_values if takes_bytes else [value.decode() for value in raw_values]
+        try:
+            return validate(values)
+        except ValueError as error:
+            raise _invalid_header(name, error) from None
+
+    return convert
+
+
 def _pydantic_converter(name: str, value_type: Any) -> Callable[[Headers], Any] | None:
-    """Return a function that validates the header with pydantic, or None if its type has nothing of pydantic in it."""
-    if find_pydantic_parts(value_type) is None:
+    """Return a function that validates the header with pydantic, or None if msgspec knows its type."""
+    if not _needs_pydantic(value_type):
         return None
     validate = type_adapter(value_type).validate_strings
 

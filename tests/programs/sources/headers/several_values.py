@@ -1,24 +1,26 @@
-"""A handler that expects a header to be a list, and so cannot take its text."""
+"""A handler that takes repeated headers as lists."""
 
 import asyncio
+from ipaddress import IPv4Address
 from typing import Annotated
 
 from streamfw import App, Header, subscriber
 
 
-async def report(error: Annotated[str, Header("streamfw-error")]) -> None:
-    print(error)
+@subscriber("orders")
+async def ship(
+    tags: Annotated[list[str], Header("tag")],
+    route: Annotated[list[IPv4Address], Header("via")],
+    last_hop: Annotated[IPv4Address, Header("via")],
+    sizes: Annotated[list[int] | None, Header("size")] = None,
+) -> str:
+    return f"{tags} {sizes} {route} {last_hop!r}"
 
 
-@subscriber("orders", attempts=3, on_dead_letter=report)
-async def ship(tags: Annotated[list[str], Header("tags")]) -> None:
-    print(list(tags))
+async def main() -> None:
+    headers = [("tag", "gift"), ("size", "1"), ("size", "2"), ("via", "192.0.2.1"), ("via", "192.0.2.2")]
+    async with App(ship, name="shop").running() as app:
+        print(await app.request(ship, headers=headers))
 
 
-async def send() -> None:
-    async with App(name="shop").running(subscribe=False) as app:
-        await app.publish("orders", None, headers={"tags": "gift"})
-
-
-asyncio.run(send())
-App(ship, name="shop").run()
+asyncio.run(main())
