@@ -19,6 +19,8 @@ from .planting import Trees, plant
 from .planting_sql import plant_sql
 
 ROOT = Path(__file__).resolve().parents[2]
+# The mutants lie in the core, SQLite and Postgres, so tests on other servers would only take time.
+OTHER_SERVERS = "postgres15 or pgbouncer or mysql or kafka or rabbit or redis or nats or tools"
 
 
 def copy_files(folder, copy):
@@ -88,7 +90,11 @@ def main():
     parser.add_argument("--first", type=positive, default=sys.maxsize, help="try only so many; the rest stay unseen")
     parser.add_argument("--seconds", type=positive, default=60, help="for the tests of each mutant (default: 60)")
     parser.add_argument("--workers", type=positive, default=6, help="processes (default: 6)")
+    parser.add_argument("--rest", action="store_true", help="add the tests of `make test-rest` that need only Postgres")
     given = parser.parse_args()
+    chosen = given.paths
+    if given.rest:
+        chosen = ["--command=test-rest", "-m", f"not ({OTHER_SERVERS})", *given.paths]
 
     state = ROOT / ".cache/mutants" / str(given.seed)
     copy = state / "checkout"
@@ -104,17 +110,19 @@ def main():
         (state / "mutants.json").write_text(json.dumps(plant_sample(copy, given.seed, given.count or 150)))
 
     reached_by_all = state / "reached-by-all"
+    if reached_by_all.exists() and reached_by_all.read_text() != str(given.rest):
+        reached_by_all.unlink()
     covers_all = reached_by_all.exists() or not given.paths
     if given.paths or not reached_by_all.exists():
         reached_by_all.unlink(missing_ok=True)
         records.forget_passes(state, given.paths)
         records.forget_reach(state, given.paths or ["tests"])
-        run_pytest(copy, "reaching", f"-n{given.workers}", "--dist=loadgroup", *given.paths)
+        run_pytest(copy, "reaching", f"-n{given.workers}", "--dist=loadgroup", *chosen)
     if covers_all:
-        reached_by_all.touch()
+        reached_by_all.write_text(str(given.rest))
     print("trying the mutants", flush=True)
     limits = [f"--first={given.first}", f"--at-once={given.workers}", f"--seconds={given.seconds}"]
-    run_pytest(copy, "trying", "-q", "--no-summary", "--capture=sys", "-p", "no:faulthandler", *limits, *given.paths)
+    run_pytest(copy, "trying", "-q", "--no-summary", "--capture=sys", "-p", "no:faulthandler", *limits, *chosen)
     records.report(state, given.first)
 
 

@@ -2,7 +2,7 @@
 
 - `mutants.json`: the description of each mutant.
 - `reached-PID.jsonl`: each test's name, seconds and mutants. The mutants are null if it fails with all switches off.
-- `reached-by-all`: exists if those files cover all tests.
+- `reached-by-all`: exists if those files cover all tests, and says whether `--rest` was given.
 - `NUMBER.caught`: the name of the test that catches a mutant.
 - `NUMBER.survived`: the tests that pass with it, and how many are left.
 """

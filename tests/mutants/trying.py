@@ -45,7 +45,10 @@ def pytest_runtestloop(session):
         for number, mutant in enumerate(mutants):
             while len(running) >= options.at_once:
                 running.discard(os.wait()[0])
-            if not (STATE / f"{number}.caught").exists():
+            caught = STATE / f"{number}.caught"
+            if caught.exists() and caught.read_text() not in items and not options.file_or_dir:
+                caught.unlink()  # that test has moved to another command
+            if not caught.exists():
                 running.add(forked(judge, number, mutant, reaching[number], options.seconds))
         while running:
             running.discard(os.wait()[0])
