@@ -33,8 +33,8 @@ from streamfw.util.lazy_text import is_lazy_text, translate_lazy_text
 from . import pydantic_bodies
 from .double_encoding import double_encoding_hint
 from .framing import framing_of
-from .frozen_time import decode_date, is_date_class, real_date
-from .standard_types import is_standard_type, plain_form, standard_types_in
+from .frozen_time import is_date_class, real_date
+from .standard_types import check_standard_types, decode_hook, is_standard_type, plain_form
 from .value_free_text import describe_without_values
 
 __all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec"]
@@ -203,14 +203,8 @@ def _msgspec_decoder(
 
     `parts` is the result of `find_pydantic_parts`, or None if msgspec understands the whole annotation.
     """
-    if standard_types := standard_types_in(annotation):
-        parts = parts or pydantic_bodies.AnnotationParts(set(), [], [])
-        parts.pydantic_types.update(standard_types)
-    # `decode_date` handles the fake date classes of freezegun. It is installed even while no time is frozen, because
-    # msgspec remembers the annotations of a class as it first saw them.
-    decoder = decoder_class(
-        annotation, dec_hook=decode_date if parts is None else pydantic_bodies.pydantic_dec_hook(parts)
-    )
+    decoder = decoder_class(annotation, dec_hook=decode_hook(parts))
+    check_standard_types(annotation)
     _refuse_unsupported_types(annotation, format_name, () if parts is None else parts.pydantic_types)
     decode: Callable[[bytes], Any] = decoder.decode
     return decode

@@ -157,6 +157,8 @@ def walk_annotation(annotation: Any, is_leaf: Callable[[object], bool] | None = 
             pending.append(part.__origin__)
         elif get_origin(part) is typing.Literal:  # its arguments are values, not types
             continue
+        elif isinstance(part, typing.NewType):
+            pending.append(part.__supertype__)
         elif is_alias(get_origin(part) or part):
             pending += get_args(part)
             with suppress(NameError, ImportError):  # the decoder reports those, and an encoder needs no annotation

@@ -39,7 +39,8 @@ from streamfw.change import Change
 from streamfw.util.aliases import without_aliases
 
 from . import pydantic_bodies
-from .frozen_time import current_class, decode_date
+from .frozen_time import current_class
+from .standard_types import decode_hook
 from .type_hints import without_none
 
 # It is flat: ``list[int] | None`` gives {list, int}.
@@ -94,7 +95,7 @@ class RowType:
         if pydantic_parts is not None and not pydantic_parts.msgspec_parts:
             self.build = pydantic_bodies.lenient_validator(row)
         else:
-            hook = decode_date if pydantic_parts is None else pydantic_bodies.pydantic_dec_hook(pydantic_parts)
+            hook = decode_hook(pydantic_parts)
             self.build = lambda values: msgspec.convert(values, row, strict=False, dec_hook=hook)
 
     def accepted_types(self, column: str) -> AcceptedTypes | None:

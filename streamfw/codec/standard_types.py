@@ -6,11 +6,15 @@ how the other fields of its dataclass are written or validated.
 
 import re
 from collections import deque
-from typing import Final, get_origin
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias, get_origin
 
 import msgspec
 
-from .pydantic_bodies import walk_annotation
+from .frozen_time import decode_date
+from .pydantic_bodies import AnnotationParts, lenient_validator, pydantic_dec_hook, walk_annotation
+
+DecodeHook: TypeAlias = Callable[[Any, Any], object]
 
 # The classes are listed by name, so that a program without them need not import their modules.
 _WRITTEN_AS_TEXT: Final = {
@@ -22,7 +26,7 @@ _WRITTEN_AS_TEXT: Final = {
 }
 _OTHERS: Final = {
     "collections": {"Counter", "OrderedDict", "defaultdict", "deque"},
-    "collections.abc": {"Hashable", "Iterable"},
+    "collections.abc": {"Hashable"},
     "os": {"PathLike"},
     "re": {"Pattern"},
 }
@@ -39,15 +43,39 @@ def is_standard_type(annotation: object) -> bool:
 
 
 def standard_types_in(annotation: object) -> list[object]:
-    """Return these types in an annotation, with their arguments. Raises `TypeError` if pydantic would misread one."""
-    found = list(filter(is_standard_type, walk_annotation(annotation, is_leaf=is_standard_type)))
-    for standard_type in found:
+    """Return these types in an annotation, with their arguments."""
+    return list(filter(is_standard_type, walk_annotation(annotation, is_leaf=is_standard_type)))
+
+
+def check_standard_types(annotation: object) -> None:
+    """Raise `TypeError` if pydantic is missing, or cannot read one of these types in an annotation."""
+    for standard_type in standard_types_in(annotation):
         has_variables = getattr(standard_type, "__parameters__", ())
         # pydantic would read msgspec's Base64 as text, and would ignore its constraints.
         needs_msgspec = any(part is bytes or isinstance(part, msgspec.Meta) for part in walk_annotation(standard_type))
         if has_variables or needs_msgspec:
             raise TypeError(f"{standard_type} works only in a pydantic model: use one, or a list or a dict")
-    return found
+        lenient_validator(standard_type)
+
+
+def decode_hook(parts: AnnotationParts | None) -> DecodeHook:
+    """Return msgspec's hook for an annotation with these parts of pydantic. It also decodes the standard types.
+
+    It always handles the fake dates of freezegun, because msgspec remembers a class's annotations as it first saw them.
+    """
+    decode_other = decode_date if parts is None else pydantic_dec_hook(parts)
+    validators: dict[object, Callable[[object], object]] = {}
+
+    def decode(cls: Any, value: object) -> object:
+        if not is_standard_type(cls):
+            return decode_other(cls, value)
+        if type(value) is cls:  # a column's value, which the driver has converted
+            return value
+        if cls not in validators:
+            validators[cls] = lenient_validator(cls)
+        return validators[cls](value)
+
+    return decode
 
 
 def plain_form(value: object) -> object:
@@ -56,6 +84,7 @@ def plain_form(value: object) -> object:
         return str(value)
     if isinstance(value, deque):
         return list(value)
-    if isinstance(value, re.Pattern) and value == re.compile(value.pattern):  # otherwise its flags would be lost
-        return value.pattern
+    if isinstance(value, re.Pattern) and isinstance(value.pattern, str):
+        has_further_flags = value.flags != re.compile(value.pattern).flags
+        return None if has_further_flags else value.pattern
     return None

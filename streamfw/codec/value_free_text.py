@@ -48,13 +48,19 @@ def note_field_names(schema: object) -> None:
 
 def describe_without_values(error: Exception) -> str:
     """Return the kind of a decoder's error and its place in the schema, as far as they are known."""
-    if type(error).__module__.startswith("pydantic") and hasattr(error, "errors"):
-        validation = cast("Any", error)  # pydantic is optional
-        details = validation.errors(include_input=False)
+    if details := _details_of_pydantic(error):
         return "; ".join(_describe_pydantic(detail) for detail in details)
     if isinstance(error, msgspec.DecodeError):
         return _describe_msgspec(error)
     return f"the decoder has raised {_class_and_line(error)}"
+
+
+def _details_of_pydantic(error: BaseException | None) -> list[Mapping[str, Any]]:
+    """Return the entries of pydantic's `ValidationError`. Any other error has none."""
+    if type(error).__module__.startswith("pydantic") and hasattr(error, "errors"):
+        validation = cast("Any", error)  # pydantic is optional
+        return list(validation.errors(include_input=False))
+    return []
 
 
 def _class_and_line(error: BaseException) -> str:
@@ -68,7 +74,9 @@ def _describe_msgspec(error: msgspec.DecodeError) -> str:
     text = str(error)
     match = _MSGSPEC_PATH.search(text)
     path = match[0] if match else ""
-    if error.__cause__ is not None:  # from `__post_init__` or a hook
+    if details := _details_of_pydantic(error.__cause__):  # from the hook
+        return _describe_pydantic(details[0]).removesuffix(" - at `$`") + path
+    if error.__cause__ is not None:  # from `__post_init__`
         return f"a validator has raised {_class_and_line(error.__cause__)}{path}"
     if _MSGSPEC_WITHOUT_VALUE.fullmatch(text.removesuffix(path)):
         return text

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from streamfw.broker import Connection
 from streamfw.brokerkit.combining import Combined
 from streamfw.codec import JsonCodec
+from streamfw.codec.value_free_text import describe_without_values
 from streamfw.contracts.store.jobs import OPEN, JobState, JobStore, Record, Records
 from streamfw.errors import BrokerError, DecodeError
 from streamfw.errors.message_errors import with_log_text
@@ -202,7 +203,8 @@ class Ledger:
             value: object = decode(b"null" if record.value is None else record.value)
         except Exception as error:
             prefix = f"the result of job {id!r} cannot be decoded"
-            raise with_log_text(DecodeError(f"{prefix}: {error}"[:1024]), prefix) from error
+            failure = DecodeError(f"{prefix}: {error}"[:1024])
+            raise with_log_text(failure, f"{prefix}: {describe_without_values(error)}") from error
         return value
 
     async def _next_change(self, id: str, last: Job | None, timeout: float | None, elapsed: float) -> Job:

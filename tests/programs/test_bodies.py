@@ -36,6 +36,22 @@ def test_a_body_and_its_answer_arrive_equal(project, library, container, answer)
     assert sorted(worker.stop().splitlines()) == expected
 
 
+@pytest.mark.parametrize(
+    ("library", "container", "route"),
+    [("pydantic", "model", "body"), ("pydantic", "dataclass", "reply"), ("msgspec", "union", "result")],
+)
+def test_each_type_is_the_first_of_a_process(project, library, container, route):
+    project.add("bodies")
+    project.use_broker("memory://")
+    project.variables |= {"LIBRARY": library, "CONTAINER": container, "ROUTE": route}
+    expected = project.run("python", "expected.py").splitlines()
+
+    program = project.start("python", "alone.py")
+    for count in range(1, len(expected) + 1):
+        program.until(lambda: program.output.count("\n") >= count)  # noqa: B023
+    assert program.wait().splitlines() == expected
+
+
 def test_a_reply_has_the_type_of_its_own_request(project):
     project.add("reply_types")
     project.use_broker("memory://")

@@ -38,7 +38,8 @@ def test_each_handler_gets_its_own_headers(project, postponed):
 def test_a_list_takes_each_value_of_a_header(project):
     project.add("headers")
     assert project.run("python", "several_values.py").splitlines() == [
-        "['gift'] [1, 2] [IPv4Address('192.0.2.1'), IPv4Address('192.0.2.2')] IPv4Address('192.0.2.2')"
+        "['gift'] (1, 2) [IPv4Address('192.0.2.1'), IPv4Address('192.0.2.2')] IPv4Address('192.0.2.2') "
+        "['admin', 'banned']"
     ]
 
 
@@ -72,3 +73,8 @@ def test_an_error_of_a_child_process_arrives_as_it_was_raised(project):
 def test_optional_bytes_reach_a_child_process_unchanged(project):
     project.add("optional_bytes")
     assert project.run("python", "shop.py").splitlines() == [repr(b'"tea="'), repr(b"\x89PNG")]
+
+
+def test_a_reply_has_the_type_that_a_decorator_returns(project):
+    project.add("envelope", postponed=True)
+    assert project.run("python", "shop.py") == "{'data': 3}\n"

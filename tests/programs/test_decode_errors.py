@@ -1,7 +1,7 @@
 """A decoder's bug is found by its line, and the log has no value of the message."""
 
 CARD = "4111111111111111"
-QUEUES = ("model", "struct", "batch", "child", "header")
+QUEUES = ("model", "struct", "batch", "child", "header", "reply", "result")
 
 
 def test_the_log_says_where_a_decoder_has_raised(project):

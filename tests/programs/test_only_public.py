@@ -1,6 +1,7 @@
 """The programs and their tests know only what the manual's readers know."""
 
 import ast
+import re
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ HERE = Path(__file__).parent
 PUBLIC = {line.path for line in public_names.lines()}
 PUBLIC_MODULES = {name.rpartition(".")[0] for name in PUBLIC}
 PATCHING = {"mock", "monkeypatch", "setattr", "delattr", "modules", "__dict__", "__import__"}
+WAITS = {f"tests.helpers.{name}" for name in ("PATIENCE", "eventually", "eventually_blocking")}
 
 pytestmark = pytest.mark.slice
 
@@ -30,11 +32,14 @@ def imports_of(node):
 
 
 def internal_uses(source):
+    """Yield a description of each use of something internal."""
     nodes = list(ast.walk(ast.parse(source)))
     imports = [pair for node in nodes for pair in imports_of(node)]
     ours = {local: full for local, full in imports if is_ours(full)}
     for _, full in imports:
         if is_ours(full) and full not in PUBLIC | PUBLIC_MODULES:
+            yield f"imports {full}"
+        if full.startswith("tests") and full not in WAITS and not full.startswith("tests.services"):
             yield f"imports {full}"
         if not PATCHING.isdisjoint(full.split(".")):
             yield f"patches with {full}"
@@ -47,11 +52,18 @@ def internal_uses(source):
                 pass
             case ast.Attribute(attr=name) if name.startswith("_") and not name.endswith("__"):
                 yield f"reads {name}"
-            case ast.Attribute(value=ast.Name(id=owner), ctx=ast.Store() | ast.Del()) if owner in ours:
-                yield f"changes {ours[owner]}"
-            case ast.Attribute(value=ast.Name(id=owner), attr=name) if ours.get(owner) in PUBLIC_MODULES:
-                if f"{ours[owner]}.{name}" not in PUBLIC | PUBLIC_MODULES:
-                    yield f"reads {ours[owner]}.{name}"
+            case ast.Attribute(value=ast.Name(id=owner), ctx=ast.Store() | ast.Del()) if owner in {"app", *ours}:
+                yield f"changes {owner}"
+            case ast.Attribute(value=value, attr=name):
+                first, dot, rest = ast.unparse(value).partition(".")
+                owner = ours.get(first, "") + dot + rest
+                if owner in PUBLIC_MODULES and f"{owner}.{name}" not in PUBLIC | PUBLIC_MODULES:
+                    yield f"reads {owner}.{name}"
+            case ast.Call(func=ast.Name(id="getattr"), args=[_, ast.Constant(value=str(name)), *_]):
+                if name.startswith("_"):
+                    yield f"reads {name}"
+            case ast.Constant(value=str(text)) if re.search(r"\b(import|from) streamfw", text):
+                yield "has a program in a string"
             case ast.Call(args=[ast.Constant(value=str(name)), *_]) if "import_module" in ast.unparse(node.func):
                 if is_ours(name):
                     yield f"imports {name} by its name"
@@ -73,6 +85,11 @@ def test_no_file_imports_or_patches_anything_internal():
         "from streamfw import codec; codec.undecoded",
         "importlib.import_module('streamfw.engine')",
         "app._current_run",
+        "getattr(app, '_current_run')",
+        "app.publish = print",
+        "import streamfw; streamfw.codec.undecoded",
+        "from tests.helpers import pumps_of",
+        "run('python', '-c', 'import streamfw.engine')",
         "from streamfw import App; App.run = print",
         "from unittest.mock import patch",
         "def test(monkeypatch): ...",

@@ -18,7 +18,7 @@ from streamfw.component import Component
 from streamfw.contracts.routing import IndirectSource
 from streamfw.message import Message
 from streamfw.util.conversions import name_text
-from streamfw.util.functions import annotated_function_of, name_of, run_location_of
+from streamfw.util.functions import function_of, name_of, run_location_of
 from streamfw.util.signatures import hints_of, signature_of, undefined_name_in
 from streamfw.util.wildcards import has_wildcard_word
 from streamfw.vocabulary.declaration import Declaration
@@ -153,7 +153,7 @@ def _reply_type(handler: AnyHandler) -> tuple[object, str]:
 
     A type checker knows the type even then, so plain values in its place would be a wrong result.
     """
-    function = annotated_function_of(handler)
+    function = function_of(handler)
     import_remedy = "import the types of its annotations outside of `if TYPE_CHECKING:`"
     try:
         returns: object = hints_of(function).get("return", NOT_GIVEN)

@@ -15,6 +15,7 @@ from streamfw.codec import Codec, decoded
 from streamfw.codec.double_encoding import double_encoding_hint
 from streamfw.codec.pydantic_bodies import describe_decode_error
 from streamfw.codec.shared_decoders import SharedDecoders
+from streamfw.codec.value_free_text import describe_without_values
 from streamfw.contracts.worker_state import CURRENT_WORKER
 from streamfw.engine.health.reachability import Reachability
 from streamfw.errors import CodecUnavailable, DecodeError, ReplyTimeout
@@ -105,7 +106,8 @@ class Requester:
             reason = f"{error}{double_encoding_hint(describe_decode_error(error), response.body)}"
             # The decoder's text may be very long.
             prefix = f"the reply to the request to {name!r} cannot be decoded"
-            raise with_log_text(DecodeError(f"{prefix}: {reason}"[:1024]), prefix) from error
+            failure = DecodeError(f"{prefix}: {reason}"[:1024])
+            raise with_log_text(failure, f"{prefix}: {describe_without_values(error)}") from error
         return value
 
     async def reply(self, address: str, value: object, headers: Headers) -> None:

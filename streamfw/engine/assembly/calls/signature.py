@@ -7,7 +7,7 @@ decides where each argument comes from. `provider_arguments` does the same for t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from streamfw.codec import Codec
@@ -17,7 +17,7 @@ from streamfw.engine.assembly.compiled import Compiled
 from streamfw.engine.assembly.parameters.parameter_reader import ParameterReader
 from streamfw.engine.assembly.parameters.provider_arguments import read_providers
 from streamfw.outcome import Outcome
-from streamfw.util.functions import RunLocation, annotated_function_of
+from streamfw.util.functions import RunLocation, function_of
 from streamfw.util.signatures import hints_of, undefined_name_in
 
 from .body_decoding import SourceDecoderLookup, choose_body_decoding
@@ -69,7 +69,7 @@ def compile_call(
     body = choose_body_decoding(reader, codec, decoder)
     if reader.errors:
         raise ExceptionGroup(f"{where} cannot be called", reader.errors)
-    returns_value = any(part is not type(None) for part in _return_types_in(reader.hints, handler))
+    returns_value = any(part is not type(None) for part in return_types(handler))
     replies_null = answers and not batch and not returns_value
     return Compiled(
         call=generate_call(reader, body, by_keyword=call_with_providers is not None, sends_replies=replies_null),
@@ -99,14 +99,10 @@ def compile_call(
 def return_types(handler: Callable[..., Any]) -> tuple[Any, ...]:
     """Return the types in a handler's return annotation, except outcomes. A missing annotation counts as `Any`."""
     try:
-        hints = hints_of(annotated_function_of(handler))
+        hints = hints_of(function_of(handler))
     except Exception:  # The reader of the parameters reports annotations that cannot be evaluated.
         return (Any,)
-    return _return_types_in(hints, handler)
-
-
-def _return_types_in(hints: Mapping[str, object], handler: Callable[..., Any]) -> tuple[Any, ...]:
     returns = hints.get("return", Any)
-    if undefined_name_in(returns, annotated_function_of(handler)):
+    if undefined_name_in(returns, function_of(handler)):
         return (Any,)
     return tuple(part for part in union_members(returns) if not (isinstance(part, type) and issubclass(part, Outcome)))

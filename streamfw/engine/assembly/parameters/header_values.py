@@ -6,9 +6,10 @@ then runs for each message.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Collection, Sequence, Set
 from functools import partial
-from typing import Annotated, Any, get_args, get_origin
+from typing import Annotated, Any, Final, get_origin
 
 import msgspec
 
@@ -19,6 +20,7 @@ from streamfw.codec.pydantic_bodies import (
     is_pydantic_constraint,
     lenient_validator,
     type_adapter,
+    walk_annotation,
 )
 from streamfw.codec.standard_types import standard_types_in
 from streamfw.codec.type_hints import split_markers, union_members, without_none
@@ -26,6 +28,9 @@ from streamfw.codec.value_free_text import describe_without_values
 from streamfw.errors import ArgumentError
 from streamfw.errors.message_errors import with_log_text
 from streamfw.message import Headers
+
+_COLLECTIONS: Final = (list, tuple, set, frozenset, deque, Collection, Sequence, Set)
+_VALIDATORS_OF_RAW_INPUT: Final = {"BeforeValidator", "PlainValidator", "WrapValidator"}  # of pydantic
 
 
 def with_constraints(value_type: Any, markers: tuple[Any, ...]) -> Any:
@@ -48,8 +53,8 @@ def header_getter(
     allowed_types = {member for member in union_members(value_type) if member is not type(None)}
     if allowed_types == {bytes}:
         convert = lambda headers: headers.raw(name)  # noqa: E731
-    elif _is_list(value_type):
-        convert = _list_converter(name, value_type)
+    elif _takes_each_value(value_type):
+        convert = _collection_converter(name, value_type)
     elif allowed_types != {str}:
         convert = _pydantic_converter(name, value_type) or (
             lambda headers: msgspec.convert(_header_text(headers, name), value_type, strict=False, dec_hook=decode_date)
@@ -88,18 +93,21 @@ def _header_text(headers: Headers, name: str) -> str:
     return (headers.raw(name) or b"").decode()
 
 
-def _is_list(value_type: object) -> bool:
+def _takes_each_value(value_type: object) -> bool:
+    """Return whether a type is a collection. One with a validator for the raw input gets the text, to split it."""
+    if any(type(part).__name__ in _VALIDATORS_OF_RAW_INPUT for part in walk_annotation(value_type)):
+        return False
     bare_type = without_none(split_markers(value_type)[0])
-    return (get_origin(bare_type) or bare_type) is list
+    return (get_origin(bare_type) or bare_type) in _COLLECTIONS
 
 
 def _needs_pydantic(value_type: object) -> bool:
     return find_pydantic_parts(value_type) is not None or bool(standard_types_in(value_type))
 
 
-def _list_converter(name: str, value_type: Any) -> Callable[[Headers], Any]:
+def _collection_converter(name: str, value_type: Any) -> Callable[[Headers], Any]:
     """Return a function that reads all values of the header, as FastAPI does for a list."""
-    takes_bytes = get_args(without_none(split_markers(value_type)[0])) == (bytes,)
+    takes_bytes = bytes in walk_annotation(value_type)
     validate: Callable[[object], object] = partial(msgspec.convert, type=value_type, strict=False, dec_hook=decode_date)
     if _needs_pydantic(value_type):
         validate = lenient_validator(value_type)

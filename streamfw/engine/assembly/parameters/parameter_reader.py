@@ -128,7 +128,6 @@ class ParameterReader:
         self.template_values: list[tuple[str, object]] = []  # the placeholders that parameters take, with their types
         self.defaults: tuple[tuple[str, object], ...] = ()  # the handler's parameters that have one, with their default
         self.provider_defaults: list[ProviderDefault] = []
-        self.hints: dict[str, Any] = {}  # the handler's evaluated annotations
         self.errors: list[BuildError] = []  # the mistakes in the signature
         self.warnings: list[str] = []  # likely mistakes, with which the handler still runs
         for parameter, hint in self._annotated_parameters():
@@ -216,7 +215,6 @@ class ParameterReader:
         bound_keywords = self.handler.keywords if isinstance(self.handler, functools.partial) else {}
         try:
             hints = hints_of(annotated_function_of(self.handler))
-            self.hints = hints
             declared = signature_of(self.handler).parameters.values()
             self.defaults = tuple((one.name, one.default) for one in declared if one.default is not one.empty)
             parameters = [parameter for parameter in declared if parameter.name not in bound_keywords]
@@ -441,8 +439,8 @@ class ParameterReader:
             return
         try:
             JsonCodec().decoder(value_type)  # only tests whether msgspec or pydantic supports the type
-        except TypeError:
-            self.add_error(f"parameter {name!r}: the text of a header cannot become {value_type!r}")
+        except TypeError as error:
+            self.add_error(f"parameter {name!r}: the text of a header cannot become {value_type!r}: {error}")
             return
         getter = header_getter(header, value_type, parameter.default is not parameter.empty, parameter.default)
         self.headers[f"_value_{name}"] = self.define_global(f"_header_{name}", getter)

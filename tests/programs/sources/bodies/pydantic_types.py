@@ -15,7 +15,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from types import NoneType
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NewType
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -86,7 +86,7 @@ STANDARD_TYPES = {
     "PathLike": (os.PathLike[str], '"reports/1.pdf"'),
     "dataclass": (own_types.Line, '{"item": "tea"}'),
     "Union": (int | str, '"1"'),
-    "NewType": (own_types.CustomerId, "7"),
+    "NewType": (NewType("Report", pathlib.Path), '"reports/1.pdf"'),
     "TypeAliasType": (own_types.Scores, "[1, 2.5]"),
     "Generic": (own_types.Page[float], '{"rows": [1]}'),
 }
@@ -183,7 +183,8 @@ WRITTEN_ONLY_IN_A_CLASS = {"Base64Str", "Base64UrlStr", "ImportString", "StrictB
 
 
 def can_hold(container, name):
-    return name != "bytes" or container in ("model", "union")  # elsewhere, bytes have the form that msgspec gives them
+    """Outside of a model, bytes have the form that msgspec gives them, and a lazy `Iterable` is refused."""
+    return name not in ("bytes", "Iterable") or container in ("model", "union")
 
 
 def can_write(container, name):

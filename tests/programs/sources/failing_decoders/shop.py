@@ -6,6 +6,7 @@ import msgspec
 import pydantic
 
 from streamfw import App, Batch, Header, subscriber
+from streamfw.jobs import Jobs
 
 LIMITS = {}
 
@@ -48,7 +49,25 @@ def pay_in_a_child(payment: Payment): ...
 async def pay_by_header(body: dict, card: Annotated[Card, Header("card")]): ...
 
 
-app = App(pay, refund, pay_all, pay_in_a_child, pay_by_header, name="shop")
+@subscriber("cards")
+async def look_up(body: dict) -> dict:
+    return body
+
+
+@subscriber("reply")
+async def ask(body: dict):
+    await app.request("cards", body, Payment)
+
+
+@subscriber("result")
+async def wait_for_job(body: dict):
+    await jobs.result(await app.publish("cards", body), Payment)
+
+
+jobs = Jobs("cards")
+app = App(
+    pay, refund, pay_all, pay_in_a_child, pay_by_header, look_up, ask, wait_for_job, name="shop", components=[jobs]
+)
 
 if __name__ == "__main__":
     app.run()

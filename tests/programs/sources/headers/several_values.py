@@ -4,6 +4,8 @@ import asyncio
 from ipaddress import IPv4Address
 from typing import Annotated
 
+from pydantic import BeforeValidator
+
 from streamfw import App, Header, subscriber
 
 
@@ -12,13 +14,15 @@ async def ship(
     tags: Annotated[list[str], Header("tag")],
     route: Annotated[list[IPv4Address], Header("via")],
     last_hop: Annotated[IPv4Address, Header("via")],
-    sizes: Annotated[list[int] | None, Header("size")] = None,
+    roles: Annotated[list[str], BeforeValidator(lambda text: text.split(",")), Header("roles")],
+    sizes: Annotated[tuple[int, ...] | None, Header("size")] = None,
 ) -> str:
-    return f"{tags} {sizes} {route} {last_hop!r}"
+    return f"{tags} {sizes} {route} {last_hop!r} {roles}"
 
 
 async def main() -> None:
     headers = [("tag", "gift"), ("size", "1"), ("size", "2"), ("via", "192.0.2.1"), ("via", "192.0.2.2")]
+    headers.append(("roles", "admin,banned"))
     async with App(ship, name="shop").running() as app:
         print(await app.request(ship, headers=headers))
 
