@@ -75,7 +75,7 @@ browser: .venv/.test .venv/.browser
 coverage: .venv/.test .venv/.coverage $(NEEDS_$(BROKER))
 	$(PY) $(PYTEST) $(if $(BROKER),$(TEST_ALL),--command=test) --cov --cov-report term --cov-report html $(ARGS)
 
-# The programs of tests/generated/verdicts that end differently on the newest archive of tests/releases.
+# The programs of tests/generated/verdicts that end differently on the last release.
 # ARGS=--help has the options.
 compare: .venv/.test
 	$(PY) -m tests.generated.verdicts.compare $(ARGS)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
+import zlib
+from collections import Counter, defaultdict
 from functools import cache
 from pathlib import Path
 
@@ -115,6 +116,7 @@ def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, obj: obje
         _add_implied_markers(case)
     is_inherited = obj.__module__ != collector.module.__name__
     if not is_inherited:
+        _sample(cases)
         _keep_one_out_of_the_matrix(cases)
     return cases
 
@@ -167,6 +169,21 @@ def _has_values(case: pytest.Function, values: dict[str, object]) -> bool:
         if name not in parameters or parameters[name] not in choices:
             return False
     return True
+
+
+def _sample(cases: list[pytest.Function]) -> None:
+    """Of a `sampled` function, leave one case on each server in `make test-rest`. The others become repetitions.
+
+    The function's name chooses the case, so that functions with the same parameters take different ones.
+    """
+    by_broker = defaultdict(list)
+    for case in cases:
+        if case.get_closest_marker("sampled") and command_of(case) == "test-rest":
+            by_broker[broker_of(case)].append(case)
+    for alike in by_broker.values():
+        del alike[zlib.crc32(alike[0].originalname.encode()) % len(alike)]
+        for case in alike:
+            case.add_marker("repetition")
 
 
 def _keep_one_out_of_the_matrix(cases: list[pytest.Function]) -> None:

@@ -118,6 +118,7 @@ async def hurried(until, cell, hopeless, what, *arguments, **options):
     await until(what, *arguments, **options)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "ordered", "test", "arguments", "reason"),

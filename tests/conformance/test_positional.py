@@ -158,6 +158,7 @@ def settle_seconds(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
     return seconds
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", settle_seconds=0.004)
 @pytest.mark.usefixtures("settle_seconds")
 @pytest.mark.parametrize("order", [None, "key", "partition"])

@@ -316,6 +316,7 @@ class Suite(BrokerConformance):
     grace = 0.2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("fault", "test"), FAULTS, ids=[f"{fault.__name__}-{test}" for fault, test in FAULTS])
 async def test_a_fault_is_found(fault: Fault, test: str, monkeypatch: pytest.MonkeyPatch) -> None:
     fault(monkeypatch)
@@ -362,7 +363,7 @@ class TestBroken(BrokerConformance):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.cases("repetition", mode="auto")  # another driver or path
 @pytest.mark.parametrize("mode", ["strict", "auto"])
 def test_a_stranger_runs_it(tmp_path: Path, mode: str) -> None:

@@ -12,7 +12,7 @@ from tests.services.postgres import Postgres
 pytestmark = pytest.mark.xdist_group("more-faults")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.postgres
 async def test_chores_and_strikes_happen_once(database: Postgres, tmp_path: Path) -> None:
     run = await chores_run(database, tmp_path, seed=1, messages=200, kills=2)

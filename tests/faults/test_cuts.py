@@ -12,7 +12,7 @@ from tests.services.postgres import OwnPostgres
 pytestmark = pytest.mark.xdist_group("more-faults")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.postgres
 @pytest.mark.cases("repetition", form=["rowlock", "journal"])  # another form of the same
 @pytest.mark.parametrize("form", ["lease", "rowlock", "journal"])

@@ -12,6 +12,7 @@ from tests.services.kafka import OwnKafka
 pytestmark = [pytest.mark.kafka, pytest.mark.xdist_group("faults")]
 
 
+@pytest.mark.long
 async def test_a_server_that_goes_away_under_a_running_app_loses_nothing(own_kafka: OwnKafka, tmp_path: Path) -> None:
     run = await kafka_cut_run(own_kafka, tmp_path, seed=1, messages=600, faults=10)
     print(run)

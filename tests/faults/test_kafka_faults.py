@@ -150,6 +150,7 @@ async def no_lag(kafka: Kafka, topic: str, group: str) -> bool:
     return bool(found) and not any(found.values())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("start", ["earliest", "latest"])
 async def test_partitions_that_are_added_are_read_from_their_beginning(kafka: Kafka, start: Any) -> None:
     topic, group = await kafka.create_topic(new_name(), 2), new_name("group")
@@ -180,6 +181,7 @@ async def led(producer: Any, topic: str, partitions: int) -> bool:
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("start", ["earliest", "latest"])
 async def test_a_topic_that_is_deleted_and_made_anew_is_read_from_its_beginning(kafka: Kafka, start: Any) -> None:
     topic, group = await kafka.create_topic(new_name(), 2), new_name("group")

@@ -12,6 +12,7 @@ from tests.services.postgres import Postgres
 pytestmark = pytest.mark.xdist_group("more-faults")
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.cases("repetition", form="journal")  # another form of the same

@@ -24,6 +24,7 @@ async def test_signals_and_kills_under_load_lose_nothing(
     assert run.operations == {"SIGTERM": 1, "SIGHUP": 1, "kill": 1}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("form", "seed"), [("lease", 3), ("rowlock", 4)])
 async def test_hot_reloads_under_load_lose_nothing_and_repeat_nothing(
     database: Postgres, tmp_path: Path, form: str, seed: int

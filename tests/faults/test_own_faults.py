@@ -8,7 +8,7 @@ from tests.faults.own_member import SUBSCRIBERS
 pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("more-faults")]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.postgres
 @pytest.mark.cases("repetition", form=["token", "advisory", "standard"])  # another form of the same
 @pytest.mark.parametrize("form", SUBSCRIBERS)

@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[2]
 PORTION, KILLS = 200, 4
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 @pytest.mark.repetition  # test_chores.py moves messages under kills too
 @pytest.mark.cases("repetition", form="rowlock")  # another form of the same

@@ -32,6 +32,7 @@ async def test_ten_rebalances_lose_nothing_and_moves_repeat_nothing(kafka: Kafka
     assert found.cadence < 2 * COMMIT_EVERY
 
 
+@pytest.mark.long
 @pytest.mark.kafka
 @pytest.mark.cases("repetition", mode="batch")  # another form of the same
 @pytest.mark.parametrize("mode", ["key", "batch"])

@@ -20,7 +20,7 @@ async def test_each_fault_once(own_durable_postgres, tmp_path):
     assert (counts["handled"], len(counts["faults"])) == (6000, 5)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.postgres
 @pytest.mark.parametrize("log", ["table", "topic"])
 async def test_each_operator_step_once(database, log, request):

@@ -138,6 +138,7 @@ def test_a_failure_ends_only_its_suite_and_a_second_try_does_not_hide_it(fake):
     assert f"{failure}. It passed at a later try" in text
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("at_once", "minutes"), [("1", 5), ("2", 4)])
 def test_a_plan_adds_up_the_time_and_stores_nothing(fake, capsys, at_once, minutes):

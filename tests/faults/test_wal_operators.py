@@ -12,7 +12,7 @@ KNOWN = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.postgres
 @pytest.mark.timeout(300)
 async def test_each_message_is_that_of_a_reader_without_lag_or_the_gap_is_reported(own_postgres):

@@ -48,6 +48,7 @@ LONG_HISTORIES = {
 
 
 # another form of the same
+@pytest.mark.long
 @pytest.mark.cases(
     "repetition",
     name=[
@@ -65,6 +66,7 @@ async def test_each_change_arrives_or_a_gap_is_reported(name):
         await pair_run((HISTORIES | LONG_HISTORIES)[name])
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 async def test_a_crash_of_the_standby_before_shards_are_handed_over_is_no_gap(monkeypatch):
     """Only the last reader of a slot knows that nothing is missed, and that reader has more than its share."""

@@ -7,6 +7,7 @@ from tests.faults.wal_tables import tables_run
 pytestmark = pytest.mark.xdist_group("faults")
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", fixture="database")  # another version
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("fixture", "first"), [("database", 0), ("database15", 1000)])

@@ -26,7 +26,7 @@ def play(project, seed, events):
     print(project.script(f"from scenario import play; play({seed}, {events})", env={"PYTHONPATH": root}))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "event"), list(zip(DATABASES, EVENTS, strict=True)))
 def test_no_task_harms_another(make_project, kind, event):
     play(make_project(kind), EVENTS.index(event), [event])

@@ -58,6 +58,7 @@ def assert_agrees(report: dict[str, Any]) -> None:
     assert report["retried"] == 2 * ROUNDS  # the two workflow_dispatch webhooks of each round
 
 
+@pytest.mark.long
 def test_demo_on_memory_agrees() -> None:
     report = result(run_demo("memory://", "--json"))
     assert_agrees(report)
@@ -66,6 +67,7 @@ def test_demo_on_memory_agrees() -> None:
     assert report["duplicates"] == 0
 
 
+@pytest.mark.long
 def test_demo_shows_a_table_and_says_what_memory_leaves_out() -> None:
     done = run_demo("memory://")
     assert done.returncode == 0, done.stderr
@@ -100,6 +102,7 @@ def test_demo_on_embedded_postgres_agrees_although_a_worker_is_killed(home: Path
         assert not server_runs(home)
 
 
+@pytest.mark.long
 @pytest.mark.repetition  # a rare state, with several processes
 @pytest.mark.cases("repetition", how=[signal.SIGTERM, signal.SIGKILL])  # another form of the same
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
@@ -117,6 +120,7 @@ def test_demo_that_is_interrupted_leaves_nothing_behind(home: Path, how: signal.
     assert not server_runs(home)
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 async def test_demo_on_a_server_touches_only_its_own_schemas(database: Postgres) -> None:
     connection = await database.connect()
@@ -130,6 +134,7 @@ async def test_demo_on_a_server_touches_only_its_own_schemas(database: Postgres)
     await connection.close()
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 def test_demo_on_the_shared_reader_agrees_although_a_worker_is_killed(database: Postgres) -> None:
     report = result(run_demo(database.dsn, "--json", "--shared"))
@@ -137,6 +142,7 @@ def test_demo_on_the_shared_reader_agrees_although_a_worker_is_killed(database: 
     assert report["killed"] is not None
 
 
+@pytest.mark.long
 @pytest.mark.kafka
 async def test_demo_on_kafka_agrees_although_a_worker_is_killed(kafka: Kafka) -> None:
     broker = f"{kafka.url}/?create_topics=true&partitions=4"
@@ -147,6 +153,7 @@ async def test_demo_on_kafka_agrees_although_a_worker_is_killed(kafka: Kafka) ->
     assert done.stderr == ""
 
 
+@pytest.mark.long
 @pytest.mark.rabbit
 async def test_demo_on_rabbitmq_agrees_although_a_worker_is_killed(rabbit: Rabbit) -> None:
     done = await asyncio.to_thread(run_demo, rabbit.url, "--json")
@@ -157,12 +164,14 @@ async def test_demo_on_rabbitmq_agrees_although_a_worker_is_killed(rabbit: Rabbi
     assert rabbit.password not in done.stdout
 
 
+@pytest.mark.long
 @pytest.mark.nats
 def test_demo_on_nats_agrees_although_a_worker_is_killed(own_nats: Nats) -> None:
     assert_agrees(result(run_demo(own_nats.url, "--json")))
 
 
 # another form of the same
+@pytest.mark.long
 @pytest.mark.cases("repetition", broker=[f"{scheme}://me:secret@127.0.0.1:1" for scheme in ("redis", "nats", "amqp")])
 @pytest.mark.parametrize(
     ("broker", "says"),

@@ -119,6 +119,7 @@ def test_a_script_publishes_without_starting_the_worker() -> None:
     assert sql("select count(*) from streamfw_message") == [(1,)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("body", ["4111 1111", {"card": "4111 1111"}, b"4111 1111"])
 async def test_the_log_has_no_bodies(body: object, caplog: pytest.LogCaptureFixture) -> None:
     @subscriber("cards", attempts=2)

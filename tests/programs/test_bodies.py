@@ -13,7 +13,7 @@ import pytest
         ("pydantic", "optional", "reply"),
         ("pydantic", "union", "result"),
         ("msgspec", "model", "result"),
-        pytest.param("msgspec", "dataclass", "reply", marks=pytest.mark.slice),
+        ("msgspec", "dataclass", "reply"),
         ("msgspec", "TypedDict", "result"),
         ("msgspec", "list", "reply"),
         ("msgspec", "optional", "result"),

@@ -145,6 +145,7 @@ def in_home(process: psutil.Process, home: Path | None) -> bool:
 # ---------------------------------------------------------------------- a node of one's own
 
 
+@pytest.mark.long
 @alone
 async def test_who_publishes_is_blocked_by_an_alarm_until_it_ends(node: OwnRabbit) -> None:
     async with connected(node.facts.url) as connection:
@@ -236,6 +237,7 @@ def test_a_server_elsewhere_is_named_by_a_url(monkeypatch: pytest.MonkeyPatch, t
 # ---------------------------------------------------------------------- their lives
 
 
+@pytest.mark.long
 @alone
 async def test_a_node_keeps_address_and_data_over_everything(node: OwnRabbit) -> None:
     async with connected(node.facts.url) as connection:

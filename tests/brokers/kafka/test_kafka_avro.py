@@ -49,6 +49,7 @@ def registry(monkeypatch):
         server.shutdown()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["single", "batch", "transactional"])
 async def test_the_recipe_waits_for_its_registry(kafka, registry, form):
     page = (Path(__file__).parents[3] / "docs/how-to/avro.md").read_text()

@@ -73,6 +73,7 @@ async def test_the_inbox_recognises_a_copy_only_by_the_header(kafka, tmp_path):
     assert handled == [1, 2, 2, 3]
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 async def test_a_subscriber_gets_the_letter_that_a_shared_group_cannot_requeue(kafka, database, migrated):
     topic = await new_topic(kafka)

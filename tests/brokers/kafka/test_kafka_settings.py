@@ -126,6 +126,7 @@ def test_paths_may_be_paths(certificates: Path) -> None:
     assert parse_settings("kafka+tls://h", ca=certificates / "ca.crt").ca == str(certificates / "ca.crt")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("url", "said"),
     [

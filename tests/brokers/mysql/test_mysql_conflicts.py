@@ -38,6 +38,7 @@ def engine_with_switch(mysql, value):
     return create_engine(mysql.url.replace("mysql:", "mysql+pymysql:"), connect_args=arguments)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("mysql", "own"), [("ON", "ON"), ("ON", "OFF"), ("OFF", "ON")], indirect=["mysql"])
 async def test_a_request_with_an_old_snapshot_keeps_its_writes_and_its_switch(mysql, url, own):
     mysql.sql("create table sale (id int)")
@@ -99,6 +100,7 @@ async def test_a_mariadb_without_the_switch_is_asked_for_it_once(mysql, url, mon
     assert mysql.sql("select count(*) from streamfw_message") == [(2,)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_conflict_uses_no_attempt(mysql, kind):
     site, calls = Site("mysql", mysql), []

@@ -82,6 +82,7 @@ def test_build_refuses(source, options, words):
     assert any(words in str(error) for error in errors.value.exceptions), errors.value.exceptions
 
 
+@pytest.mark.long
 async def test_tls_and_the_packet_size(services_directory):
     async def cipher(url, **options):
         async with MySqlBroker(url, **options).connect() as connection:

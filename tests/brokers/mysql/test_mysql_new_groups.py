@@ -44,6 +44,7 @@ async def site(mysql, url):
         yield site
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("before", ["no queue", "no group", "a group", "a forgotten group"])
 @pytest.mark.parametrize("level", LEVELS)
 async def test_groups_that_are_newer_than_the_snapshot_get_the_message(site, level, before):
@@ -63,6 +64,7 @@ async def test_groups_that_are_newer_than_the_snapshot_get_the_message(site, lev
     assert site.rows() == ["a", "a", "b", "b"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("level", LEVELS)
 async def test_the_first_groups_wait_for_an_open_publish(site, level):
     await site.app.publish("q", 0)

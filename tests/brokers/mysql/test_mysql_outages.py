@@ -38,6 +38,7 @@ def app_on(site, handler, components, place):
 WAYS = [("raw", "lease"), ("raw", "rowlock"), ("raw", "store"), ("async session", "lease"), ("session", "store")]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "place"), WAYS)
 async def test_a_read_only_server_uses_no_attempt(server, site, kind, place):
     calls = []
@@ -63,6 +64,7 @@ async def test_a_read_only_server_uses_no_attempt(server, site, kind, place):
     assert calls == [1, 1]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "place"), WAYS)
 async def test_a_shutdown_uses_no_attempt(site, kind, place):
     """The server sends this error just before it closes the connection."""
@@ -124,6 +126,7 @@ async def test_a_row_from_before_a_restart_does_not_end_a_new_one_with_its_id(se
     assert calls == [1, 2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_only_its_job_suffers_from_a_result_beyond_the_packet_size(site, transactional):
     @subscriber("orders", transactional=transactional)
@@ -140,6 +143,7 @@ async def test_only_its_job_suffers_from_a_result_beyond_the_packet_size(site, t
         assert (await jobs.get("large")).state == "done"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["raw", "session"])
 @pytest.mark.parametrize("cause", ["another option", "another server"])
 async def test_a_mistake_with_the_number_of_a_read_only_server_uses_its_attempts(site, kind, cause):
@@ -162,6 +166,7 @@ async def test_a_mistake_with_the_number_of_a_read_only_server_uses_its_attempts
     assert calls == [1]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["raw", "async session"])
 async def test_a_shutdown_within_a_task_group_uses_no_attempt(site, kind):
     calls = []

@@ -29,6 +29,7 @@ async def reads_of_a_claim(connection, subscription):
     return await connection.database.write(work)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 @pytest.mark.parametrize("delayed", [0, 1, 5000, 9990, 10_000])
 async def test_the_standard_table(mysql, url, delayed, ordered_by):
@@ -43,6 +44,7 @@ async def test_the_standard_table(mysql, url, delayed, ordered_by):
     assert claimed == min(10, 10_000 - delayed) and reads < 100
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("finished", [0, 5000, 9990])
 @pytest.mark.parametrize(("done", "value"), [("timestamp null", "now()"), ("bool not null default 0", "1")])
 @pytest.mark.parametrize("roles", [{}, {"queue": "queue", "dead": "dead", "priority": "priority"}], ids=["few", "all"])
@@ -69,6 +71,7 @@ async def test_a_flag_that_may_be_null_gets_a_warning(mysql, url, caplog):
     assert "the flag 'sent' may be null: make it `not null default 0`" in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("waiting", [0, 1, 2000])
 async def test_the_backlog_of_a_held_key_in_an_own_table_is_read_once(mysql, url, waiting):
     mysql.sql(
@@ -84,6 +87,7 @@ async def test_the_backlog_of_a_held_key_in_an_own_table_is_read_once(mysql, url
     assert claimed == 10 and reads < 50_000
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("delayed", [0, 5000, 10_000])
 async def test_one_look_wakes_the_queues_that_have_messages(mysql, url, delayed):
     async with MySqlBroker(url, poll=0.05).connect() as connection:

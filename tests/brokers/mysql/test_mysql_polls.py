@@ -41,6 +41,7 @@ def polls(monkeypatch):
     return counts
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 @pytest.mark.parametrize("is_own", [False, True], ids=["standard table", "own table"])
 async def test_rows_of_other_processes_shorten_the_pauses(mysql, url, polls, form, is_own):

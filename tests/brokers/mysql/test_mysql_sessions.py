@@ -85,6 +85,7 @@ async def test_a_lent_session_keeps_its_settings_and_loses_no_message(mysql, url
     engine.dispose()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options", [{"form": "rowlock"}, {"leased_until": "until", "key": "lane"}], ids=["rowlock", "ordered"]
 )

@@ -23,6 +23,7 @@ class Job(msgspec.Struct):
     id: int
 
 
+@pytest.mark.sampled
 @FORMS
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_every_role(mysql, url, form, transactional):
@@ -223,6 +224,7 @@ async def test_a_claim_reads_the_index_in_the_order_of_priority_and_due_time(mys
     assert claimed == 5 and read < 100
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("charset", "stored"), [("utf8mb3", "ż \ufffd"), ("latin1", "? ?"), ("utf8mb4", "ż 📫")])
 async def test_an_error_reaches_on_dead_in_any_character_set(mysql, url, charset, stored):
     mysql.sql(

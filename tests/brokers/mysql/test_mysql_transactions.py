@@ -21,6 +21,7 @@ from tests.services.django import alias_of
 BODIES = "select body from streamfw_message order by id"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_the_server_refuses_a_handlers_commit_because_the_transaction_is_xa(mysql, url, form):
     mysql.sql("create table effect (number int)")
@@ -43,6 +44,7 @@ async def test_the_server_refuses_a_handlers_commit_because_the_transaction_is_x
     assert mysql.sql("select number from effect") == [(1,)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 @pytest.mark.parametrize("fault", ["raises", "swallows a rollback", "is killed"])
 async def test_a_failed_attempt_leaves_nothing(mysql, url, form, fault):
@@ -97,6 +99,7 @@ async def _connection(kind, mysql, stack):
     return stack.enter_context(Session(engine) if kind == "session" else engine.connect())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["pymysql", "asyncmy", "session", "connection", "async session", "async connection"])
 async def test_using_publishes_with_the_commit(mysql, url, kind):
     async with AsyncExitStack() as stack, App(broker=url).running() as app:

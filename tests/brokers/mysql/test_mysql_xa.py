@@ -16,6 +16,7 @@ from tests.services import mysql as servers
 LEFT = "select 1 from streamfw_message"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_without_xa_only_ddl_keeps_the_writes_of_a_failed_attempt(mysql, url, form):
     mysql.sql("create table effect (what varchar(9))")
@@ -57,6 +58,7 @@ async def test_the_binary_log_has_xa_only_on_mysql_and_with_the_option(services_
             assert any("XA " in event for event in events) == (xa and is_mysql), events
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 @pytest.mark.parametrize("ending", ["create table if not exists other (n int)", "rollback"])
 async def test_without_xa_an_inbox_repeats_no_handler_that_has_committed_everything(mysql, url, form, ending, caplog):

@@ -232,6 +232,7 @@ async def test_a_requeue_without_the_right_to_delete_publishes_nothing(services_
             assert await (await connection.dead_letters("orders.dead")).requeue() == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("rights", "words"),
     [

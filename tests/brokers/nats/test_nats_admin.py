@@ -40,6 +40,7 @@ async def test_a_retry_is_listed_with_its_error_and_can_be_started_early(own_nat
         assert await counts(connection) == {"default": (0, 0, 4)}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("requests", "max_listed", "expected"),
     [

@@ -12,6 +12,7 @@ from tests.helpers import eventually, worked_off
 from .kit import STREAM, Storage, app_of, broker_of, limit_account, member_of, outgoing
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("of_account", [False, True])
 async def test_the_first_worker_drains_a_backlog_that_has_filled_the_storage(own_nats, of_account):
     storage = Storage(own_nats, of_account)
@@ -77,6 +78,7 @@ async def test_an_account_that_requires_max_bytes(own_nats, limits, sizes, caplo
     assert "nats stream edit --max-bytes" in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("most_streams", "reserved"), [(3, 1000), (9, 9_000_000)])
 async def test_messages_pass_dead_letters_whose_stream_finds_no_room(own_nats, most_streams, reserved):
     limit_account(own_nats, max_file=10_000_000, max_bytes_required=True, max_streams=most_streams)

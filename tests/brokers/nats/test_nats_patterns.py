@@ -27,6 +27,7 @@ def reader_and_failing_group(pattern, seen, name="orders.paid", **options):
     return read, fail
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("retention", ["limits", "interest"])
 @pytest.mark.parametrize(("pattern", "expected"), READ)
 async def test_only_a_pattern_that_asks_gets_dead_letters(own_nats, pattern, expected, retention):

@@ -134,6 +134,7 @@ async def test_a_stream_that_stores_a_subject_under_another_one(own_nats):
     assert await start(own_nats, plain("orders.fresh"), joined()) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("subjects", "subscription"),
     [
@@ -158,6 +159,7 @@ async def test_a_wildcard_for_dead_letters_needs_other_readers_to_leave_it_out(o
         assert await start(own_nats, plain(dead_letter=dead_letter)) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("config", "words"),
     [

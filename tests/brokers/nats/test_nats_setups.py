@@ -39,6 +39,7 @@ async def assert_retries_and_replies(url, order=None, **options):
         assert await app.request("orders", 6, int, timeout=60, key="a") == 6
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("has_jetstream", "order"), [(True, "key"), (False, None)])
 async def test_the_domain_of_a_hub_from_a_leaf_node(services_directory, has_jetstream, order):
     address = f"127.0.0.1:{free_port()}"

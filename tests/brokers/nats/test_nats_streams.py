@@ -24,6 +24,7 @@ def create_shop(server, *subjects, **config):
     assert "error" not in answer, answer
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("retention", ["interest", "workqueue", "limits"])
 async def test_a_stream_that_covers_the_dead_letters_keeps_them(own_nats, retention):
     create_shop(own_nats, "orders.*", "orders.*.dead", retention=retention)
@@ -201,6 +202,7 @@ async def test_the_dead_letters_of_two_streams_stay_apart_on_a_server_with_a_coa
         assert len(await (await connection.dead_letters("dead")).list()) == 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", [None, "key"])
 async def test_a_deleted_bucket_is_created_again(own_nats, order):
     seen = []

@@ -21,6 +21,7 @@ async def node_of(rabbit: Rabbit) -> Node:
     return node
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", [name for name in READERS if name not in PEERS])
 async def test_a_reader_handles_and_acknowledges_all(name: str, rabbit: Rabbit) -> None:
     node = await node_of(rabbit)

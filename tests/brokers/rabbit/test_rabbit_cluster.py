@@ -81,6 +81,7 @@ async def cast(three: OwnCluster, role: Role, queue: str) -> tuple[int, int]:
     }[role]
 
 
+@pytest.mark.long
 @pytest.mark.repetition  # three nodes overload two cores
 @pytest.mark.parametrize(
     ("role", "end"),
@@ -115,6 +116,7 @@ async def test_both_go_on_when_a_node_goes(three: OwnCluster, role: Role, end: s
         assert set(traffic.tries.values()) == set(traffic.fresh.values()) == {1}
 
 
+@pytest.mark.long
 @pytest.mark.repetition
 @pytest.mark.parametrize("was_idle", [False, True])
 async def test_the_node_of_the_active_consumer_is_killed(three, caplog, was_idle):

@@ -69,6 +69,7 @@ def change_password(server, password):
     server.evaluate(f'rabbit_auth_backend_internal:change_password(<<"{server.user}">>, <<"{password}">>, <<"t">>)')
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("subscribes", [False, True])
 async def test_an_app_outlasts_a_refused_login(hosted, tmp_path, caplog, subscribes):
     file, seen = tmp_path / "password", []

@@ -46,6 +46,7 @@ async def report(device, readings):
     await eventually(lambda: all(one.is_published() for one in sent))
 
 
+@pytest.mark.long
 async def test_the_page_of_the_manual(node, port, monkeypatch):
     monkeypatch.setenv(URL, node.facts.url)
     recorded = []

@@ -48,6 +48,7 @@ async def letter_of(other: Raw) -> Any:
     return await eventually(lambda: other.get("letters"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "key", "binding", "stated", "queue"),
     [

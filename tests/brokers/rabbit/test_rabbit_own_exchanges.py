@@ -18,6 +18,7 @@ from .detours import QUEUE, declare_loop, declare_way_back
 EVENTS = ["made", "refunded"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("batch", [None, Batch(4)])
 @pytest.mark.parametrize("rule", [Reject, Reject("no"), lambda error: Reject(str(error))])
 async def test_a_catch_all_rejects_what_cannot_be_decoded(rabbit, rule, batch):
@@ -60,6 +61,7 @@ async def booked_after(failures, url, queue, **options):
     return booked
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
 @pytest.mark.parametrize("way_back", [("events", "payment.again"), ("", "payments")])
 @pytest.mark.parametrize("queue", [QUEUE, RabbitQueue("payments", declare="passive")])
@@ -98,6 +100,7 @@ async def test_a_requeue_after_a_detour_keeps_the_identity(rabbit):
     assert await booked_after([Reject, DeadLetter], rabbit.url, QUEUE, dead_letter="letters") == EVENTS
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("failures", [[Reject, Retry(after=1)], [Retry(after=1), Reject]])
 async def test_a_retry_queue_and_a_detour_keep_the_identity(rabbit, failures):
     declare_way_back(rabbit.url, "events", "payment.again")

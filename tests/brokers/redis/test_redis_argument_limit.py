@@ -33,6 +33,7 @@ def fill(client, count):
     client.eval("for i = 0, ARGV[1] - 1 do redis.call('XADD', 'orders', '*', 'body', i, 'id', i) end", 0, count)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("count", [3950, 3960, 3961, 3999, 20_000])
 async def test_a_script_gets_any_number_of_arguments_unchanged(provider, client, count):
     client.config_set("proto-max-bulk-len", "1mb")
@@ -51,6 +52,7 @@ async def test_many_messages_are_published(provider, client, names):
     assert [fields[b"body"] for _, fields in client.xrange("orders-0")] == numbered(1000)[::names]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("outcome", "left"),
     [(ACK, (0, 0, 0)), (RELEASE, (MANY, 0, 0)), (Retry(3600), (0, MANY, 0)), (DeadLetter("no"), (0, 0, MANY))],
@@ -85,6 +87,7 @@ async def test_an_operator_retries_and_purges_many_messages(provider, client):
         assert [(queue.waiting, queue.delayed) for queue in await worker.connection.queues()] == [(0, 0)]
 
 
+@pytest.mark.long
 async def test_a_message_with_many_headers_is_retried_and_requeued(provider, client):
     headers = {f"header-{number}": "value" for number in range(MANY)}
     async with member(provider, dead_letter="orders.dead") as worker:
@@ -96,6 +99,7 @@ async def test_a_message_with_many_headers_is_retried_and_requeued(provider, cli
         assert [dict(message.headers) for message in await worker.take(2)] == [headers, headers]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("size", "ordered_by"), [(500, None), (1000, "key")])
 async def test_a_large_batch_fails_once(provider, client, size, ordered_by):
     fill(client, 3000)
@@ -115,6 +119,7 @@ async def test_a_large_batch_fails_once(provider, client, size, ordered_by):
     assert len(handled) == 3000
 
 
+@pytest.mark.long
 async def test_each_of_many_idle_sources_is_woken(provider):
     names = [f"orders-{number}" for number in range(700)]
     async with broker_of(provider, poll=600).connect() as connection:

@@ -58,6 +58,7 @@ async def until_refused(cluster):
     await eventually(lambda: refusals(cluster, "TRYAGAIN", "ASK") > before)
 
 
+@pytest.mark.long
 @given(st.lists(st.text("{}a:", max_size=5).map(str.encode), unique=True))
 def test_keys_lie_in_one_slot_and_differ(names):
     slot = HashSlot("a")
@@ -271,6 +272,7 @@ async def test_a_publish_waits_while_the_cluster_is_down(cluster, tag):
     await asyncio.to_thread(cluster.until_well)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["frozen", pytest.param("killed", marks=pytest.mark.repetition)])
 async def test_a_failover_and_the_way_back(services_directory, fault, caplog):
     """The URL names only the primary that fails. No command times out, and no lease ends."""
@@ -309,6 +311,7 @@ async def test_a_failover_and_the_way_back(services_directory, fault, caplog):
     assert "had not replicated is lost" in caplog.text
 
 
+@pytest.mark.long
 async def test_tls_to_nodes_that_announce_addresses_or_host_names(services_directory, tmp_path):
     cert, key = tmp_path / "cert", tmp_path / "key"  # for a name alone; the nodes also show it to each other as clients
     request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -addext subjectAltName=DNS:localhost"

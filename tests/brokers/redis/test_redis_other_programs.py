@@ -115,6 +115,7 @@ async def counts(connection):
     return status.waiting, status.in_work
 
 
+@pytest.mark.long
 async def test_the_counts_follow_random_trims_and_deletions(own_redis, client):
     async with broker_of(own_redis).connect() as connection:
         for seed in range(20):

@@ -51,6 +51,7 @@ async def publish(connection, name="orders"):
     return result
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", ["sentinel", "cluster"], indirect=True)
 async def test_a_connected_replica_is_awaited_and_a_dead_one_is_not(servers):
     patient, hasty = RedisBroker(servers.url, command_timeout=600), RedisBroker(servers.url, command_timeout=1)
@@ -65,6 +66,7 @@ async def test_a_connected_replica_is_awaited_and_a_dead_one_is_not(servers):
             assert await publish(connection) is None
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", ["sentinel"], indirect=True)
 @pytest.mark.parametrize("right", ["+info", "-info"])
 async def test_nothing_is_confirmed_between_a_promotion_and_its_announcement(servers, right):
@@ -79,6 +81,7 @@ async def test_nothing_is_confirmed_between_a_promotion_and_its_announcement(ser
                 assert isinstance(await publish(connection), OutcomeUnknown)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("servers", ["sentinel", "cluster"], indirect=True)
 async def test_a_replica_that_counts_as_down_is_not_awaited(servers):
     vanished, healthy = servers.replicas
@@ -134,6 +137,7 @@ async def test_a_failover_to_a_replica_without_an_append_only_file_is_noticed(se
             await app.publish("orders", 3)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("servers", "command"), [("sentinel", "info"), ("cluster", "wait")], indirect=["servers"])
 async def test_a_user_that_cannot_wait_is_refused_unless_it_accepts_the_loss(servers, command, caplog):
     async with App(broker=servers.url).running() as app:

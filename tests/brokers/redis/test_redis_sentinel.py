@@ -89,6 +89,7 @@ async def test_a_certificate_needs_the_announced_address_or_a_host_of_the_url(se
             await trusting
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fault", ["killed", "frozen", "replaced", "demoted"])
 async def test_a_failover_under_traffic(services_directory, fault, caplog):
     with ExitStack() as stack:

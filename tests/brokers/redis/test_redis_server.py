@@ -276,6 +276,7 @@ async def test_a_full_server_blocks_publishers_and_lets_consumers_drain(own_redi
         assert client.xlen("orders") == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("threads", [False, True])
 async def test_handlers_that_publish_drain_a_full_server(own_redis, client, threads):
     async def forward(number: int) -> int:

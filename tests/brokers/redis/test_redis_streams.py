@@ -137,6 +137,7 @@ app.run()
 """
 
 
+@pytest.mark.long
 async def test_a_message_that_kills_its_process_becomes_the_only_dead_letter(own_redis, client):
     handled = set()
     async with App(broker=broker_of(own_redis)).running() as app:

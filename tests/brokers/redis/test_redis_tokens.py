@@ -48,6 +48,7 @@ def until_each_logs_in(monitor, ports):
             ports.discard(seen["client_port"])
 
 
+@pytest.mark.sampled
 async def test_shared_blocked_and_subscribed_connections_log_in_again(site, monkeypatch, caplog):
     monkeypatch.setattr("streamfw_redis.consume.watcher._BLOCK_SECONDS", 600)
     token = "first"

@@ -89,6 +89,7 @@ def test_a_program_that_never_connects_is_refused_too(file, mounts):
     assert refusal.group_contains(BuildError, match=ALONE)
 
 
+@pytest.mark.slow
 def test_commands_publish_nothing_there_but_still_inspect_it(file, mounts, monkeypatch):
     def run(*words):
         result = CliRunner().invoke(make_program(), words)

@@ -267,6 +267,7 @@ async def test_a_publish_beside_a_statement_does_not_freeze_the_process(file, ap
     assert file.bodies() == [b"1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "async session", "stream"])
 async def test_a_timeout_interrupts_an_endless_statement(file, app, kind):
     sql = "with recursive n (x) as (select 1 union all select x + 1 from n) select x from n where x < 4"

@@ -217,6 +217,7 @@ print("drained", flush=True)
 """
 
 
+@pytest.mark.slow
 def test_it_runs_where_signals_are_those_of_windows(tmp_path: Path) -> None:
     """Without SIGHUP, and without an event loop that handles signals."""
     (tmp_path / "streamfw.toml").write_text("uvloop = false")

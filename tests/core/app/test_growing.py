@@ -47,6 +47,7 @@ async def test_included_routers_and_functions_run_once_each():
     assert calls == [1, "a", 0.5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["app", "router", "inner router"])
 async def test_schedules_run_under_the_name_that_they_have_without_a_router(place):
     calls = []

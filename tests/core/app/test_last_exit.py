@@ -7,6 +7,8 @@ import subprocess
 import sys
 from contextlib import suppress
 
+import pytest
+
 from tests.helpers import PATIENCE
 
 PROGRAM = """
@@ -17,6 +19,7 @@ StuckTaskMonitor(App().build(), supervised=True)._force_exit()
 """
 
 
+@pytest.mark.slow
 def test_it_ends_although_nobody_reads_its_errors() -> None:
     reader, writer = os.pipe()
     try:

@@ -106,6 +106,7 @@ async def program(directory: Path, source: str, **environ: str) -> AsyncIterator
         await running.kill()
 
 
+@pytest.mark.slow
 @LOOPS
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 async def test_a_signal_drains(tmp_path: Path, uvloop: str, number: signal.Signals) -> None:
@@ -148,6 +149,7 @@ async def test_the_drain_has_a_deadline(tmp_path: Path) -> None:
     assert (code, out) == (0, "cancelled\nlifespan ends\n")
 
 
+@pytest.mark.slow
 @LOOPS
 async def test_a_second_signal_ends_at_once(tmp_path: Path, uvloop: str) -> None:
     source = """
@@ -303,6 +305,7 @@ async def test_a_handlers_task_that_exits_leaves_the_process_running(tmp_path: P
     assert "SystemExit: 3" in errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["loop.call_soon(sys.exit, 3)", "loop.create_task(asyncio.to_thread(sys.exit, 3))"])
 async def test_an_exit_outside_of_handlers_ends_the_process(tmp_path: Path, start: str) -> None:
     source = f"""
@@ -324,6 +327,7 @@ async def test_an_exit_outside_of_handlers_ends_the_process(tmp_path: Path, star
     assert code == 3
 
 
+@pytest.mark.slow
 async def test_a_handler_that_exits_leaves_the_process_running(tmp_path: Path) -> None:
     source = """
     import os, signal

@@ -58,6 +58,7 @@ async def test_the_process_ends_and_says_what_kept_it(tmp_path: Path, name: str)
     assert said in out.partition("drain_timeout=0.1 is over, ending the process")[2]
 
 
+@pytest.mark.slow
 async def test_a_lifespan_that_never_closes(tmp_path: Path) -> None:
     source = """
     import streamfw.app.exit_deadline
@@ -87,6 +88,7 @@ async def test_a_program_may_go_on_after_run(tmp_path: Path, then: str) -> None:
     assert (code, out.splitlines()[-1]) == (0, "went on")
 
 
+@pytest.mark.slow
 @LOOPS
 async def test_a_second_signal_ends_a_blocked_loop(tmp_path: Path, uvloop: str) -> None:
     async with program(tmp_path, SERVICE.format("in_c()", 600), STREAMFW_UVLOOP=uvloop) as running:

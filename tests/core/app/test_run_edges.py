@@ -99,6 +99,7 @@ async def test_the_count_of_timeouts_outlasts_a_pause():
         assert app.snapshot().subscribers[0].counters["timeouts"] == 1
 
 
+@pytest.mark.slow
 async def test_a_stored_pause_is_forgotten_at_the_end_of_a_run(tmp_path):
     url = f"sqlite:///{tmp_path}/shop.db"
     app = App(ship, name="shop", broker=url)

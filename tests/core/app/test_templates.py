@@ -397,6 +397,7 @@ async def test_a_thousand_subscriptions_leave_no_task_object_or_metric(caplog):
 # -- workers, limits and transactions
 
 
+@pytest.mark.slow
 @given(st.integers(1, 3), st.lists(st.tuples(st.sampled_from(["ask", "end", "withdraw"]), st.integers(0, 3))))
 def test_a_crew_wakes_and_admits_those_with_the_fewest_handlers(size, steps):
     crew, running, line, woken = WorkerQuota(size), [], [], set()
@@ -447,6 +448,7 @@ async def test_the_wait_for_a_worker_is_no_part_of_the_timeout():
         tb.assert_acked(slow, times=3)
 
 
+@pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.parametrize("commit", [None, SharedCommit(5)])
 async def test_joined_sessions_of_many_tenants_fit_into_the_pool_of_one_template(commit, database, migrated):

@@ -402,6 +402,7 @@ def test_a_move_names_what_the_build_cannot_see(run: Run, module: str, tmp_path:
     assert ["priority=", "by the broker", "refused at the call", "not found"] in cells
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "said"),
     [
@@ -440,6 +441,7 @@ alone = App(poll, name="shop", broker="postgres://localhost/x")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.cases("slow", url=["amqp://there", "kafka://there"])
 @pytest.mark.parametrize(
     ("app", "url", "said", "unsaid"),

@@ -206,6 +206,7 @@ def bury(url, count, **options):
     asyncio.run(fail())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["orders.dead", "failed"])
 @pytest.mark.parametrize("is_forgotten", [False, True])
 @pytest.mark.parametrize("new_letters", [0, 1])

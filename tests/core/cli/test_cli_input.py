@@ -103,6 +103,7 @@ def write_app(url, source):
     return f"{name}:app"
 
 
+@pytest.mark.slow
 def test_no_command_prints_control_characters(url):
     put(url, Outgoing(name=ODD, body=ODD.encode(), message_id=ODD, key=ODD))
     for command in (

@@ -29,6 +29,7 @@ def ids(url):
     return asyncio.run(work())
 
 
+@pytest.mark.slow
 def test_show(url, ids):
     run = runner()
     code, out, _ = run("jobs", "show", ids["done"], "--broker", url)
@@ -170,6 +171,7 @@ app = make()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_store", [False, True])
 def test_retry(url, tmp_path, monkeypatch, has_store):
     options = {"broker": url}

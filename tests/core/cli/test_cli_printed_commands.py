@@ -75,6 +75,7 @@ def count_at(url, name="orders", group="shop"):
     return asyncio.run(count())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["code", "file", "environment", "--broker"])
 def test_the_advice_after_a_move_keeps_the_live_messages(source, monkeypatch):
     fill(OLD, 3)
@@ -125,6 +126,7 @@ def test_the_password_comes_from_the_configuration(secret_url, source, monkeypat
     assert len(kept(secret_url, "orders.dead")) == 1
 
 
+@pytest.mark.slow
 def test_a_command_keeps_its_broker_in_a_shell_that_configures_another(monkeypatch):
     fill(OLD, 0)
     fill(NEW, 0)
@@ -137,6 +139,7 @@ def test_a_command_keeps_its_broker_in_a_shell_that_configures_another(monkeypat
     assert ["ordres" in run("status", "--broker", url)[1] for url in (OLD, NEW)] == [False, True]
 
 
+@pytest.mark.slow
 def test_the_printed_resume_ends_only_the_pause_that_it_follows(monkeypatch):
     monkeypatch.setattr("streamfw.administration.pausing.wait_until_noticed", lambda: asyncio.sleep(0))
     fill(OLD, 0, group="audit")

@@ -68,6 +68,7 @@ def shop(tmp_path, monkeypatch):
     return lambda *groups, **options: Shop(tmp_path, groups, **options)
 
 
+@pytest.mark.slow
 def test_purge_asks_and_takes_one_group_in_portions(shop, monkeypatch):
     monkeypatch.setattr(removal, "PORTION", 2)
     shop = shop("shop", "audit")
@@ -152,6 +153,7 @@ def test_jobs_stay_if_the_broker_cannot_tell_whose_they_are(shop, monkeypatch):
     assert (code, shop.state(id)) == (1, "waiting") and "give --app" in error
 
 
+@pytest.mark.slow
 def test_an_outbox_needs_force(shop):
     shop = shop("shop", "audit", store="db")
     id = shop.publish(delay=600)

@@ -42,6 +42,7 @@ async def no_wait():
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "result"),
     [
@@ -71,6 +72,7 @@ def test_its_document_can_be_printed():
     assert (code, "orders" in out) == (0, True)
 
 
+@pytest.mark.slow
 def test_the_dashboard_opens_it(monkeypatch):
     monkeypatch.setattr("uvicorn.Server.run", lambda server, sockets: None)
     monkeypatch.setattr("streamfw.cli.dashboard.configure_logging", lambda *options: None)

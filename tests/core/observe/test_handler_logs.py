@@ -107,6 +107,7 @@ async def test_a_batch(caplog):
     assert TextFormatter().format(record).endswith("message m0 and 6 more] packed")
 
 
+@pytest.mark.slow
 async def test_a_child_process(capfd):
     await run(in_a_process)
     text = capfd.readouterr().err

@@ -59,6 +59,7 @@ async def letter_of(app):
     return letters, letter
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("handler", "options"),
     [

@@ -279,6 +279,7 @@ def quick_thread_switches():
     sys.setswitchinterval(usual)
 
 
+@pytest.mark.slow
 async def test_reading_from_other_threads_while_messages_flow(quick_thread_switches) -> None:
     """Workers are replaced for each message here, so the set that is read changes all the time."""
 

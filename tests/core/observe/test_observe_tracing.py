@@ -429,6 +429,7 @@ async def test_without_a_provider_nothing_is_exported_and_a_context_goes_on() ->
     assert seen == [None, parent]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("library", "module", "extra"),
     [

@@ -43,6 +43,7 @@ def test_importing_it_brings_in_no_client_and_nothing_heavy() -> None:
     assert tops & set(PACKAGES) == {"streamfw"}
 
 
+@pytest.mark.slow
 def test_building_an_app_over_memory_brings_in_no_client_either() -> None:
     code = "import streamfw, sys, json; streamfw.App().build(); print(json.dumps(sorted(sys.modules)))"
     tops = {name.partition(".")[0] for name in json.loads(fresh(code))}

@@ -85,6 +85,7 @@ def entry_of(module, folder):
     return ".".join(module.split(".")[: folder.count(".") + 2])
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_files_import_each_other(package):

@@ -50,6 +50,7 @@ def tables():
     return found
 
 
+@pytest.mark.slow
 async def test_the_installed_libraries_have_all_names():  # a connection of asyncmy needs a loop
     lacking = [one for one in tables() if one.problem]
     is_pydantic_old = Version(pydantic.VERSION) < Version("2.13")  # then such a message becomes a dead letter

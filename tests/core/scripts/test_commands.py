@@ -39,6 +39,9 @@ def test_repeated(form): ...
 @mark.repetition
 @mark.parametrize("form", [1, 2])
 def test_only_repeated(form): ...
+@mark.sampled
+@mark.parametrize("url", ["redis-1", "redis-2", "nats-1"])
+def test_some(url): ...
 """
 LISTING = """
 import sys
@@ -123,6 +126,7 @@ def test_the_paths_of_make_test_exist():
 @pytest.mark.xdist_group("commands")
 @pytest.mark.timeout(1200)
 class TestTargets:
+    @pytest.mark.long
     def test_make_test_finds_all_its_cases_without_collecting_the_others(self):
         assert collected(*arguments_of("test")) == cases_of("test")
 
@@ -158,8 +162,8 @@ def test_a_target_installs_only_what_it_needs(words, installed):
     ("arguments", "cases", "left_out"),
     [
         ("--command=test -n 1", "plain embedded repeated[1]", "2 make test-all BROKER=kafka"),
-        ("--command=test-rest --broker=core", "slow only_repeated[1]", "3 make matrix"),
-        ("--command=matrix", "long repeated[2] only_repeated[2]", "3 make test\n"),
+        ("--command=test-rest --broker=core", "slow only_repeated[1]", "4 make matrix"),
+        ("--command=matrix", "long repeated[2] only_repeated[2] some[redis-1]", "1 make test-all BROKER=nats"),
         ("--broker=kafka", "named[kafka] named[kafka-postgres]", "1 make test-all BROKER=mixed"),
     ],
 )

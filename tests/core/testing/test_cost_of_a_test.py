@@ -65,6 +65,7 @@ async def calls_of_a_test(app):
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_app", [plain, publishing, with_letter_handlers, publishing_router, jobs])
 async def test_no_function_is_called_for_each_pair_of_subscribers(new_app):
     few, many = [await calls_of_a_test(new_app(size)) for size in (4, 24)]

@@ -149,6 +149,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("runs", [False, True])
 @pytest.mark.parametrize("difference", ["handlers", "server"])

@@ -334,6 +334,7 @@ async def test_a_failing_test_is_told_what_handlers_raised() -> None:
     assert "meanwhile: Boom('order 1')" in caught.value.__notes__[0]
 
 
+@pytest.mark.slow
 async def test_not_settling_says_what_still_runs() -> None:
     release = asyncio.Event()
 

@@ -103,6 +103,7 @@ def api_of(web, jobs):
     return api
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/async", "/def"])
 @pytest.mark.parametrize("has_lifespan", [False, True])
 @pytest.mark.parametrize("layout", LAYOUTS)

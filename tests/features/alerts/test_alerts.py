@@ -158,6 +158,7 @@ def test_opentelemetry_exports_every_metric_of_the_rules():
     assert {f"streamfw_{name}" for rule in RULES.values() for name in metrics_of(rule)} <= KNOWN.keys()
 
 
+@pytest.mark.sampled
 @pytest.mark.tools
 @pytest.mark.parametrize("rules", ["today", *cases_since(SUPPORTED[0])])
 async def test_todays_and_saved_rules_on_the_whole_output_of_an_app(rules, tmp_path):
@@ -264,6 +265,7 @@ def alert_of(job, rule, values, labels):
     return {"exp_labels": kept | rule["labels"], "exp_annotations": texts}
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 @pytest.mark.tools
 async def test_alerts_fire_and_stay_silent_on_the_series_of_a_real_app(server, sql, tmp_path):

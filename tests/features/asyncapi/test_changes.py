@@ -114,6 +114,7 @@ TYPES = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("old", "new", "sent", "received"), TYPES, ids=range(len(TYPES)))
 def test_a_changed_type_in_each_direction(old, new, sent, received):
     found = changes(*(App(taking(kind), publishers=[Publisher[kind]("orders")]) for kind in (old, new)))
@@ -254,6 +255,7 @@ def run(monkeypatch, tmp_path):
     return lambda app, *options: CliRunner().invoke(program, [f"{__name__}:{app}", *options], catch_exceptions=False)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])  # PowerShell writes the last ones
 @pytest.mark.parametrize("options", [(), ("--json",)])
 def test_check(run, tmp_path, encoding, options):
@@ -293,6 +295,7 @@ BAD_FILES = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("content", "error"), BAD_FILES, ids=[error for _, error in BAD_FILES])
 def test_a_bad_file(run, tmp_path, content, error):
     if content is not None:

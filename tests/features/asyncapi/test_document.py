@@ -56,6 +56,7 @@ def schema(name):
     return {"$ref": f"#/components/schemas/{name}"}
 
 
+@pytest.mark.long
 @pytest.mark.tools
 def test_the_official_parser_accepts_them(capsys, monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -144,7 +145,7 @@ def test_the_order_of_declarations_has_no_effect(document):
     assert json.dumps(document_of(shop.brokers(shop.HANDLERS[::-1]))) == json.dumps(document)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_another_process_gives_the_same_text(bodies):
     code = f"import json, streamfw.asyncapi as a, {shop.__name__} as s; print(json.dumps(a.document_of(s.bodies())))"
     root, environment = ASYNCAPI_PARSER.parents[2], os.environ | {"PYTHONHASHSEED": "7"}

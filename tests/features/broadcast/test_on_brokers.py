@@ -16,13 +16,11 @@ from streamfw.administration.depths import Place, read_depths
 from streamfw.brokerkit.sql import connection as sql_connection
 from streamfw.engine.listening import hub
 from streamfw.errors import BrokerRefused, MessagesMissed, Unroutable
-from streamfw.outbox import Outbox
 from streamfw.testing import TestApp
 from streamfw_postgres.consume import group
 from tests.generated.guarantees.forms import FORMS
 from tests.generated.guarantees.links import way_to
 from tests.helpers import PATIENCE, eventually
-from tests.releases.history import RELEASES
 
 DATABASES = ["sqlite_lease", "postgres_lease", "mysql_lease"]
 SERVERS = ["kafka_plain", "rabbit_quorum", "redis", "nats"]
@@ -55,6 +53,7 @@ async def stored(app, name):
     return [queue.waiting for queue in await Administration.of(app.connection()).queues() if queue.name == name]
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", cell_name=["postgres_advisory", "postgres_rowlock"])
 @on(*ALL, "postgres_rowlock", "postgres_advisory", "mysql_rowlock")
 async def test_each_process_gets_what_is_published_while_it_listens(new_app, name):
@@ -272,6 +271,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 @on(*DATABASES)
 async def test_a_publisher_removes_the_group_of_a_killed_process(new_app, name, site, monkeypatch):
@@ -286,33 +286,6 @@ async def test_a_publisher_removes_the_group_of_a_killed_process(new_app, name, 
         while await stored(app, name):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         assert await stored(app, site.name) == [1]
-
-
-OLD_RELAY = """
-import sys, streamfw
-assert streamfw.__version__ == sys.argv[4]
-streamfw.App(name=sys.argv[1], brokers={"default": sys.argv[2], "db": sys.argv[3]}, outbox="db").run()
-"""
-
-
-@pytest.mark.slow
-@on(*DATABASES, *SERVERS)
-async def test_a_relay_of_an_earlier_release_passes_broadcasts_on(new_app, name, site, tmp_path, release):
-    store = f"sqlite:///{tmp_path}/outbox.db"
-    app = new_app(more={"db": store}, outbox=Outbox("db", relay=False, always=True))
-    async with app.running(), app.listen(name, int) as listener:
-        await app.publish(f"{name}-unheard", 1, key="one")
-        await app.publish(name, 2, key="one")
-        command = sys.executable, "-c", OLD_RELAY, site.name, site.url, store, f"{RELEASES[release.name]}.0"
-        relay = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, env=os.environ | release.variables)
-        try:
-            assert await take(listener) == [2]
-        finally:
-            relay.terminate()
-            await relay.wait()
-        assert not any(
-            queue.waiting or queue.delayed for queue in await Administration.of(app.connection("db")).queues()
-        )
 
 
 @pytest.mark.kafka
@@ -383,6 +356,7 @@ class Model:
                 await anext(self.listener)
 
 
+@pytest.mark.slow
 @on(*ALL)
 @pytest.mark.parametrize("seed", range(int(os.environ.get("TEST_SEEDS", "1"))))
 async def test_generated_steps_against_a_model(new_app, name, cell_name, seed):

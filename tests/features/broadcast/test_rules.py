@@ -301,7 +301,7 @@ def test_a_broadcast_cannot_be_tracked():
         App(broker="memory://", publish_middleware=[Tracked("default", [PRICES])]).build()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_the_commands(tmp_path):
     url = f"sqlite:///{tmp_path}/q.db"
     (tmp_path / "shop.py").write_text(
@@ -323,6 +323,7 @@ async def test_the_commands(tmp_path):
             assert await anext(prices) == 2
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("burst", "factor"), [(1, 1.05), (100, 2)])
 async def test_calls_per_message_with_ten_thousand_listeners(burst, factor):

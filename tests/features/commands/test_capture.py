@@ -52,6 +52,7 @@ async def sql(database: Postgres) -> AsyncIterator[asyncpg.Connection[Any]]:
         await connection.close()
 
 
+@pytest.mark.sampled
 @pytest.mark.kafka
 @pytest.mark.parametrize("envelope", ["change", "row", "cloudevents", "debezium"])
 async def test_changes_reach_kafka(
@@ -160,7 +161,7 @@ async def test_the_order_survives_failures(
         await eventually(lambda: {key: row["item"] for key, row in copy.items() if row is not None} == rows)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_from_a_file(database: Postgres, tmp_path: Path) -> None:
     """Without any code."""
 
@@ -226,6 +227,7 @@ def test_mistakes() -> None:
         capture("memory://", "memory://", ["orders"], name="{schema}.{table}")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("envelope", ["change", "row", "cloudevents", "debezium"])
 async def test_all_rows_of_a_transaction_have_the_same_form(
     database: Postgres, sql: asyncpg.Connection[Any], envelope: Envelope

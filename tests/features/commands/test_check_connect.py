@@ -51,6 +51,7 @@ def test_a_file_that_cannot_be_created_is_refused(check, tmp_path):
     assert "its directory must exist" in errors
 
 
+@pytest.mark.long
 def test_only_the_start_needs_a_url(check, tmp_path):
     assert check(App(reader("orders"), name="shop")) == (0, "")
     code, errors = check(App(reader("orders"), name="shop"), "--connect")
@@ -145,6 +146,7 @@ def test_a_command_names_the_missing_url(command, words):
     assert "memory://" not in output
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scheme", ["sqlite", pytest.param("postgres+embedded", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("name", "queue"), [("shop", "orders"), ("default", "sales")], ids=["group", "queue"])
 def test_messages_that_would_be_left_behind_are_reported(command, tmp_path, monkeypatch, scheme, name, queue):

@@ -114,6 +114,7 @@ app = App(ship, ping, name="shop")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.cases("repetition", kind=["kafka", "postgres", "rabbit", "redis", "nats"])
 @on_each_server
 def test_the_mistakes_of_a_first_hour(

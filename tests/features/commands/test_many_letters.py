@@ -52,6 +52,7 @@ async def pages_and_list(url, name):
         return pages, [letter.message_id for letter in await letters.list(1000)]
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql", "kafka", "rabbit", "redis", "nats"])
 def test_the_commands_see_the_letters_of_all_pages(kind, url, tmp_path, monkeypatch):
     for size in PAGE_SIZES:
@@ -80,6 +81,7 @@ def test_the_commands_see_the_letters_of_all_pages(kind, url, tmp_path, monkeypa
     assert run("dlq", "purge", f"{name}.dead", "--all", "--group", "shop", "--yes")[:2] == (0, f"{left} deleted.\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["sqlite"])
 def test_no_command_holds_all_bodies(url, tmp_path, monkeypatch):
     count, size = 4000, 10_000

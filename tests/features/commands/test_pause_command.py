@@ -137,6 +137,7 @@ async def test_a_mistake_pauses_nothing(shop, tmp_path):
         assert not await PauseStore.of(app.connection()).pauses()
 
 
+@pytest.mark.slow
 async def test_the_buttons_act_on_processes_that_the_dashboard_does_not_know(shop, tmp_path):
     options = {"brokers": {"default": "memory://", "db": f"sqlite:///{tmp_path}/db"}, "store": "db"}
     async with shop.app(**options).running() as known, shop.app(**options).running() as unknown:

@@ -41,6 +41,7 @@ async def run(*words):
     assert code == 0, error
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("db", "resume", "option"),

@@ -311,7 +311,7 @@ async def test_a_pause_is_reported_before_the_next_report_is_due(url, monkeypatc
         await until_listed(app, is_in("paused"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_hundred_processes(url, monkeypatch):
     monkeypatch.setattr(process_report, "REPORT_INTERVAL_SECONDS", 5)
     monkeypatch.setattr(process_report, "CHECK_INTERVAL_SECONDS", 1)
@@ -321,7 +321,7 @@ async def test_a_hundred_processes(url, monkeypatch):
         assert (await status(shop(url))).count(__version__) == 100
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_worker_has_a_row_and_a_frozen_one_falls_silent(url, tmp_path, monkeypatch):
     def shown():
         return runner()("status", "--broker", url)[1]

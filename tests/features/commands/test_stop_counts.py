@@ -10,6 +10,7 @@ from tests.helpers import eventually, pumps_of
 from tests.local_brokers import waiting
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("source", ["orders.eu", Template("orders.{region}")], ids=["fixed", "template"])
 async def test_the_counts_are_those_of_the_stop(local_url, caplog, source):
     began = []

@@ -22,6 +22,7 @@ def test_a_dashboard_without_a_token_is_refused(app, token):
             Dashboard(target, token=token)
 
 
+@pytest.mark.slow
 async def test_a_link_signs_in_and_leaves_no_token_in_the_address(app):
     async with visiting(app, signed_in=False) as visitor:
         for wrong in ("", "other"):

@@ -28,7 +28,7 @@ def url(request, tmp_path):
     return server.url + {"kafka": KAFKA, "mysql": "?auto_migrate=true"}.get(request.param, "")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.cases("repetition", url="rabbit")
 async def test_an_operator_finds_requeues_purges_and_pauses(url):
     name = f"orders-{uuid4().hex[:8]}"

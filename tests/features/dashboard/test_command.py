@@ -35,6 +35,7 @@ def started(*arguments):
             process.kill()
 
 
+@pytest.mark.long
 def test_the_command_serves_until_ctrl_c(tmp_path):
     with started("streamfw.cli", "dashboard", "--broker", f"sqlite:///{tmp_path}/none.db", "--listen", "0") as read:
         eventually_blocking(lambda: "there is no database at" in read(""))
@@ -50,11 +51,13 @@ def test_a_token_of_the_user_is_never_printed(tmp_path, monkeypatch):
     assert "hunter2" not in out + error and "token=" not in out
 
 
+@pytest.mark.long
 def test_the_demo_has_live_traffic():
     with started("examples.webhooks", "--dashboard") as read:
         eventually_blocking(lambda: re.search(r"webhook .* (idle|working|busy) .* ≤", read("subscribers")))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "words"),
     [

@@ -51,6 +51,7 @@ async def test_viewers_send_no_statement(broker):
         assert (broker.made, connection.sent) == ([connection], sent)
 
 
+@pytest.mark.long
 async def test_it_disconnects_without_viewers_and_starts_again(broker, monkeypatch):
     async with visiting(broker) as visitor:
         await visitor.sees("/", "200 queues")

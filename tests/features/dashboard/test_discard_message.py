@@ -12,6 +12,7 @@ from tests.helpers import eventually
 from .kit import HOSTILE_TEXT, TOKEN, form_of, letters_of, links_of, shop, text_of, visiting
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("action", "alone"), [("discard", False), ("deadletter", False), ("deadletter", True)])
 async def test_the_message_that_holds_a_key_is_removed(tmp_path, caplog, action, alone):
     handled = []

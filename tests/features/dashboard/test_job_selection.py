@@ -59,6 +59,7 @@ async def confirmation(visitor, action, *ids):
     return await visitor.get("/selected", params={"do": action, "id": list(ids)})
 
 
+@pytest.mark.sampled
 @on_each_store
 @pytest.mark.parametrize("apart", [False, True], ids=["one broker", "broker and store"])
 async def test_a_selection_is_retried_and_cancelled(kind, apart, request):

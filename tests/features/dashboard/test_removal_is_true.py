@@ -58,6 +58,7 @@ async def remove(visitor, id, action="discard"):
     return text_of(await visitor.submit(await visitor.get(f"/message?{QUEUE}&id={id}"), action))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("action", ["discard", "deadletter"])
 async def test_a_process_without_a_port_gives_up_the_message(incident, action):
     async with incident("slow", "wrong", "last", with_port=False) as (app, visitor):
@@ -108,6 +109,7 @@ async def test_the_question_lists_all_messages_with_the_id(incident):
         await visitor.sees(f"/waiting?{QUEUE}", "0 messages")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("action", "state", "with_port"),
     [

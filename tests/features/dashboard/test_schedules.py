@@ -20,6 +20,7 @@ def next_run(page):
     return re.search(r"[\d-]+ [\d:]+(?= in )", text_of(page))[0]
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", kind=["mysql", "postgres"])
 @pytest.mark.parametrize("kind", STORES)
 @pytest.mark.parametrize("with_jobs", [False, True])

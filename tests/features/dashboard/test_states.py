@@ -14,6 +14,7 @@ from .kit import text_of, visiting
 NEVER = Backoff(first=3600, max=3600)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.parametrize(("order", "title"), [(None, "is retrying"), ("key", "is held by a key")])
 async def test_a_failing_message_is_named_and_can_be_retried_now(tmp_path, order, title, alone):

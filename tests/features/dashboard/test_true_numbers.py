@@ -64,6 +64,7 @@ async def test_a_subscriber_without_a_worker_is_resumed(url):
         await visitor.sees("/", "Nothing is wrong")
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["/subscribers", "/queue?name=orders&group=shop"])
 async def test_the_page_after_a_resume_shows_no_pause(url, path, monkeypatch):
@@ -120,6 +121,7 @@ def test_the_chart_counts_each_message_once(polls, is_stored):
     assert sum(sample.handled for sample in rates.total.steps) == pytest.approx(3000)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["page", "selection", "command", "command without the app"])
 async def test_a_cancelled_job_leaves_only_its_own_group(url, way, monkeypatch):
     @subscriber("parts")

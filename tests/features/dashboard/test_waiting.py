@@ -77,6 +77,7 @@ async def incident(broker, first="pay-0", with_port=True, **options):
             yield app, visitor, f"name={name}&group={name}"
 
 
+@pytest.mark.repetition
 async def test_waiting_messages_are_paged_searched_and_deleted(broker):
     name = f"orders-{uuid4().hex[:8]}"
     waiting = f"/waiting?name={name}&group={name}"
@@ -108,6 +109,7 @@ async def test_waiting_messages_are_paged_searched_and_deleted(broker):
         assert all(order.startswith("item") for order in app.handled)
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize("action", ["retry", "discard", "deadletter"])
 async def test_a_key_behind_a_retry_is_seen_and_freed(broker, action):
     async with incident(broker) as (app, visitor, queue):
@@ -128,6 +130,7 @@ async def test_a_key_behind_a_retry_is_seen_and_freed(broker, action):
             assert letter.message_id == "id-0" and "the ledger is closed" in error_of(letter)
 
 
+@pytest.mark.repetition
 async def test_a_hanging_handler_is_named_and_a_message_behind_it_is_deleted(broker, monkeypatch):
     monkeypatch.setattr(pump_diagnosis, "SLOW_HANDLER_SECONDS", 0)
     async with incident(broker, "hang", late=0.1) as (app, visitor, queue):
@@ -143,6 +146,7 @@ async def test_a_hanging_handler_is_named_and_a_message_behind_it_is_deleted(bro
         assert not app.handled
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("broker", ["sqlite", "database", "mysql"], indirect=True)
 @pytest.mark.parametrize("action", ["retry", "deadletter"])
 async def test_a_process_without_a_port_is_reached_through_its_database(broker, action):

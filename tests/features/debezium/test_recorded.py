@@ -29,6 +29,7 @@ class WithTombstones(MemoryBroker):
     capabilities = msgspec.structs.replace(MemoryBroker.capabilities, tombstones=True)
 
 
+@pytest.mark.sampled
 @pytest.mark.postgres
 @pytest.mark.parametrize("form", FORMS)
 async def test_capture_writes_what_debezium_wrote(database, sql, monkeypatch, form):
@@ -101,6 +102,7 @@ def _events(form, table):
     return [(one["value"].encode(), one["key"]) for one in recorded()[f"{form}.public.{table}"] if one["value"]]
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 async def test_a_handler_sees_equal_values_from_both_sources(database, sql):
     counts = {

@@ -44,6 +44,7 @@ def capturing(database, **options):
     return app, sent
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("envelope", ["change", "row", "cloudevents", "debezium"])
 async def test_extreme_values_are_sent(database, sql, envelope):
     await sql.execute(f"{EXTREME}; insert into t values (1)")

@@ -51,6 +51,7 @@ def with_admin(project: Project) -> Project:
     return project
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_the_admin_beside_a_worker(make_project, kind):
@@ -63,6 +64,7 @@ def test_the_admin_beside_a_worker(make_project, kind):
         project.pytest("-p", "no:django", "-p", "no:streamfw", "--tb=short", "-x", "cases.py")
 
 
+@pytest.mark.long
 def test_under_tests_the_admin_leaves_the_database_alone(project):
     with_admin(project).manage("test", "under_tests")
     assert not (project.path / "db.sqlite3").exists()
@@ -74,6 +76,7 @@ def test_a_project_without_tasks_gets_no_model(project):
     assert project.script(code) == "[]\n"
 
 
+@pytest.mark.long
 def test_makemigrations_proposes_nothing_inside_our_package(project):
     with_admin(project)
     assert "No changes detected in app 'streamfw'" in project.manage("makemigrations", "streamfw", "--check")

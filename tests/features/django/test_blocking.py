@@ -19,6 +19,7 @@ def with_cases(project: Project) -> Project:
     return project
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_under_djangos_runner(make_project: Callable[[str], Project], kind: str) -> None:

@@ -8,6 +8,7 @@ from .test_deploys import TASKS
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 def test_it_fails_until_the_database_is_migrated(make_project) -> None:
     project: Project = make_project("postgres")

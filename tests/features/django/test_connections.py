@@ -64,7 +64,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.postgres
 def test_handlers_get_a_new_connection_after_an_ended_session_or_an_open_transaction(make_project):
     project = make_project("postgres")
@@ -136,6 +136,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_connections_threads_descriptors_and_memory_stay_level_under_sparse_bursts(make_project, kind):

@@ -93,6 +93,7 @@ app = App(ship, name="default", broker="django://")
 USES_TASKS = "import django_tasks\n"
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_the_commands_for_migrations(make_project: Callable[[str], Project], kind: str) -> None:
@@ -113,6 +114,7 @@ assert_behind(1)
 """)
 
 
+@pytest.mark.long
 def test_check_names_each_module_that_cannot_be_imported(project: Project) -> None:
     modules = {
         "of_celery": "import absent",
@@ -135,6 +137,7 @@ def test_check_names_each_module_that_cannot_be_imported(project: Project) -> No
     assert "streamfw.W006" in project.manage("migrate")
 
 
+@pytest.mark.long
 def test_check_compares_all_queues_with_the_pool(project: Project) -> None:
     project.settings(f"""
         {TASKS}
@@ -161,6 +164,7 @@ def test_check_compares_all_queues_with_the_pool(project: Project) -> None:
     """)
 
 
+@pytest.mark.long
 def test_handlers_in_threads_count_for_the_pool(project: Project) -> None:
     project.settings('DATABASES["pooled"] = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": {"pool": True}}')
     project.write({"shop/handlers.py": HANDLERS})
@@ -169,6 +173,7 @@ def test_handlers_in_threads_count_for_the_pool(project: Project) -> None:
     assert "in threads" not in project.manage("streamfw", "check", "shop.handlers:app")
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 def test_a_service_names_the_database(make_project: Callable[[str], Project]) -> None:
     project = make_project("postgres")

@@ -104,7 +104,7 @@ assert send.get_result(first.id).status == "FAILED"
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_view_lists_and_cancels_tasks_as_the_page_on_the_admin_says(project):
     module = "django_tasks" if django.VERSION < (6,) else "django.tasks"
     project.settings('TASKS = {"default": {"BACKEND": "streamfw.integrations.django.tasks.Backend"}}')

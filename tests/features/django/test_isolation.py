@@ -264,6 +264,7 @@ TESTING = {"TESTING": "1"}
 IN_A_FILE = 'DATABASES["default"]["TEST"] = {"NAME": "test.sqlite3"}'
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", runner="pytest-xdist")  # another runner
 @pytest.mark.parametrize(
     "runner",
@@ -292,6 +293,7 @@ def test_no_real_file_is_even_created(project, runner):
     assert databases_in(project) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["postgres", pytest.param("mysql", marks=pytest.mark.repetition)])
 def test_a_real_server_keeps_its_rows_and_its_queue(make_project, kind):
     project = make_project(kind)
@@ -385,6 +387,7 @@ def test_without_our_application_and_with_other_servers(project):
     ]
 
 
+@pytest.mark.long
 def test_live_needs_a_test_database_or_one_that_the_runner_has_chosen(project):
     tests = """
         import pytest

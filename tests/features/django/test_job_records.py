@@ -91,6 +91,7 @@ except OperationalError:
 """
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sqlite", "mysql", "postgres"])
 def test_a_view_reads_and_cancels_in_its_transaction(kind, make_project):

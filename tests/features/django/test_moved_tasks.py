@@ -78,7 +78,7 @@ def module_of(file: str) -> str:
     return file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_waiting_calls_follow_a_moved_task(make_project: Callable[[str], Project], kind: str) -> None:

@@ -93,6 +93,7 @@ def shop(project):
     return project
 
 
+@pytest.mark.long
 def test_a_hint_works_as_it_is_printed(shop):
     shop.manage("streamfw", "run", "--until-empty")
     output = shop.manage("streamfw", "pause", "tasks.default.default", "--settings=settings")
@@ -106,6 +107,7 @@ def test_a_hint_works_as_it_is_printed(shop):
     assert "resumed" in shop.python(*shlex.split(hint[1])).lower()
 
 
+@pytest.mark.long
 def test_a_huge_error_is_shortened_in_the_log(shop):
     shop.write({"shop/loud.py": LOUD})
     shop.settings(OWN_LOG)
@@ -116,6 +118,7 @@ def test_a_huge_error_is_shortened_in_the_log(shop):
     assert "ValueError: xxx" in log and "of a receiver" in log
 
 
+@pytest.mark.long
 def test_a_schedule_shows_how_its_task_has_ended(shop):
     shop.settings(SCHEDULES)
     shop.script(VISIT, env=WITH_TESTS)
@@ -123,6 +126,7 @@ def test_a_schedule_shows_how_its_task_has_ended(shop):
     assert re.search(r"its task\W+[\w-]+ \(dead\)", shown), shown
 
 
+@pytest.mark.long
 def test_a_retry_of_many_tasks_searches_their_queue_as_often_as_that_of_one(shop):
     shop.script("from shop.tasks import *\nfor _ in range(10): charge.enqueue(''), wait_for_bank.enqueue()")
     shop.manage("streamfw", "run", "--until-empty")

@@ -56,7 +56,7 @@ print(result.id)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.postgres
 def test_tasks_and_publishes_commit_with_the_view(make_project):
     project = make_project("postgres")

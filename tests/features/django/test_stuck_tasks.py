@@ -152,6 +152,7 @@ def wait_for(project: Project, text: str, count: int = 1) -> None:
 TIMED_OUT, DONE = ("FAILED", ["TimeoutError"]), ("SUCCESSFUL", [])
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_the_default_command_goes_on(make_project: Callable[[str], Project], kind: str) -> None:
@@ -182,6 +183,7 @@ def test_a_retry_never_runs_beside_its_earlier_attempt(make_project: Callable[[s
     assert results(project, ids) == [("FAILED", ["TimeoutError"] * 2)], log(project)
 
 
+@pytest.mark.long
 @pytest.mark.repetition  # other ways to run
 @pytest.mark.parametrize("way", ["--supervise", "--reload", "app.run()"])
 def test_other_ways_to_run(project: Project, way: str) -> None:
@@ -204,6 +206,7 @@ def test_other_ways_to_run(project: Project, way: str) -> None:
         assert psutil.Process(program).status() == psutil.STATUS_ZOMBIE
 
 
+@pytest.mark.long
 def test_after_sigterm_the_timeout_is_stored_and_nothing_starts_again(project: Project) -> None:
     ids = prepared(project, "stuck", "until_the_drain")
     project.settings(TIME_TO_CLOSE)
@@ -214,6 +217,7 @@ def test_after_sigterm_the_timeout_is_stored_and_nothing_starts_again(project: P
     assert log(project).count(" runs with ") == 1
 
 
+@pytest.mark.long
 def test_an_ordinary_handler_is_waited_for(project: Project) -> None:
     prepared(project, "pid")
     handlers = """
@@ -237,6 +241,7 @@ def test_an_ordinary_handler_is_waited_for(project: Project) -> None:
     assert "is stuck" not in log(project)
 
 
+@pytest.mark.long
 @pytest.mark.repetition  # it waits for a timeout, and for the end of a lock
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_a_lock_lasts_until_the_process_has_ended(make_project: Callable[[str], Project], kind: str) -> None:
@@ -270,6 +275,7 @@ def test_a_lock_lasts_until_the_process_has_ended(make_project: Callable[[str], 
     assert "the app has not closed in 5 s after a stuck task" in log(project)
 
 
+@pytest.mark.long
 def test_a_process_under_a_profiler_is_replaced(make_project: Callable[[str], Project]) -> None:
     project = make_project("sqlite")
     ids = prepared(project, "stuck")

@@ -66,6 +66,7 @@ print("searches:", len(searches))
 """
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 # On MySQL, one statement looks for groups that the transaction's snapshot hides.
 @pytest.mark.parametrize(("kind", "statements"), [("sqlite", 6), ("mysql", 5), ("postgres", 1)])

@@ -59,6 +59,7 @@ def with_options(project: Project) -> Project:
     return project
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_options_with_two_real_workers_and_no_default_database(
@@ -80,6 +81,7 @@ def test_options_with_two_real_workers_and_no_default_database(
     assert _log(project).count("path=shop.tasks.fail_thrice state=FAILED") == 1
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_a_busy_process_leaves_a_unique_task_waiting(make_project: Callable[[str], Project], kind: str) -> None:
@@ -121,15 +123,18 @@ def test_a_busy_process_leaves_a_unique_task_waiting(make_project: Callable[[str
         eventually_blocking(lambda: "path=shop.tasks.refresh state=SUCCESSFUL" in _log(project), deadline=90)
 
 
+@pytest.mark.long
 def test_blocking_tests_cover_the_options_and_fire_periodic_tasks(project: Project) -> None:
     with_options(project).manage("test", "under_tests")
 
 
+@pytest.mark.long
 def test_mistakes(project: Project) -> None:
     with_options(project).settings(OTHER_FILE)
     project.pytest(*PYTEST, "settings_cases.py")
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_tasks_that_are_left_in_the_default_database_are_told(
@@ -149,6 +154,7 @@ def _log(project: Project) -> str:
     return (project.path / "worker.log").read_text()
 
 
+@pytest.mark.long
 def test_the_advice_on_sqlite_is_about_the_database_of_the_tasks(project: Project) -> None:
     with_options(project).settings(f'TASKS["default"]["OPTIONS"] = {{}}\n{OTHER_FILE}\n{IN_QUEUE}')
     output = project.manage("check")

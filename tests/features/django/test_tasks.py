@@ -66,16 +66,19 @@ def test_tasks_with_a_real_worker(make_project: Callable[[str], Project], kind: 
     assert log.count("path=library.tasks.index state=SUCCESSFUL") == 1
 
 
+@pytest.mark.long
 def test_blocking_tests_run_tasks_and_leave_the_database_alone(project: Project) -> None:
     with_tasks(project).settings('DATABASES["default"]["TEST"] = {"NAME": "test.sqlite3"}')
     project.manage("test", "under_tests")
     assert not (project.path / "db.sqlite3").exists()
 
 
+@pytest.mark.long
 def test_settings_and_their_mistakes(project: Project) -> None:
     with_tasks(project).pytest("-p", "no:django", "-p", "no:streamfw", "--tb=short", "settings_cases.py")
 
 
+@pytest.mark.long
 def test_commands_find_the_tasks_beside_another_default_broker(project: Project) -> None:
     with_tasks(project).settings('STREAMFW = {"brokers": {"default": {"url": "sqlite:///other.db"}}}')
     project.manage("migrate")

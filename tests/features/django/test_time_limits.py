@@ -167,6 +167,7 @@ def run_until(project: Project, text: str, count: int = 1) -> int:
     return worker.pid
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_an_overdue_task_ends_in_its_thread(make_project: Callable[[str], Project], kind: str) -> None:
@@ -196,6 +197,7 @@ def test_a_time_limit_kills_only_the_child(make_project: Callable[[str], Project
     assert project.sql("select item from shop_order") == [("next",)]
 
 
+@pytest.mark.long
 def test_a_task_in_a_child_ends_as_in_a_thread(project: Project) -> None:
     endings = "*map(ends.enqueue, ['exit', 'missing', 'no JSON', 'outcome', 'crash'])"
     twice = IN_CHILD | {"attempts": 2}
@@ -216,6 +218,7 @@ def test_a_task_in_a_child_ends_as_in_a_thread(project: Project) -> None:
     assert project.sql("select item from shop_order") == [("from a child",)]
 
 
+@pytest.mark.long
 def test_a_cancellation_kills_the_child(project: Project) -> None:
     ids = prepared(project, "long.enqueue()", long=IN_CHILD)
     with project.running("streamfw", "run", "--until-empty") as worker:
@@ -227,6 +230,7 @@ def test_a_cancellation_kills_the_child(project: Project) -> None:
     assert results(project, ids) == [["FAILED", ["JobFailed"], None]]
 
 
+@pytest.mark.long
 def test_tests_get_no_child_and_a_wrong_place_is_refused(project: Project) -> None:
     prepared(project, "", order=IN_CHILD | {"timeout": 60})
     tests = """
@@ -254,6 +258,7 @@ def has_ended(process: psutil.Process) -> bool:
         return True
 
 
+@pytest.mark.long
 def test_a_task_that_keeps_the_gil_is_named(project: Project) -> None:
     prepared(project, "order.enqueue('before'), backtracks.enqueue()", backtracks={"timeout": 1})
     with project.running("streamfw", "run") as worker:
@@ -276,6 +281,7 @@ def test_three_deploys_use_no_attempt(project: Project) -> None:
     assert project.sql("select attempt from streamfw_job where state = 'done'") == [(1,), (1,)]
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_a_stop_in_a_transaction_uses_no_attempt(make_project: Callable[[str], Project], kind: str) -> None:

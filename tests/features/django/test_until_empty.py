@@ -94,6 +94,7 @@ note.using(queue_name="held").enqueue("paused")
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("workers", ["1", "2"])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
@@ -138,6 +139,7 @@ async def test_an_outage_is_not_empty(monkeypatch: pytest.MonkeyPatch) -> None:
         await waiting
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_it_waits_for_unique_tasks_behind_a_lock(make_project: Callable[[str], Project], kind: str) -> None:
@@ -150,6 +152,7 @@ def test_it_waits_for_unique_tasks_behind_a_lock(make_project: Callable[[str], P
     assert project.sql("select count(*) from shop_order") == [(3,)], output
 
 
+@pytest.mark.long
 def test_each_process_waits_for_the_tasks_that_it_has_put_back(project: Project) -> None:
     handlers = """
         import asyncio

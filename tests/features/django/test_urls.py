@@ -43,6 +43,7 @@ TRANSLATED = [
 ]
 
 
+@pytest.mark.long
 def test_settings_become_urls(project):
     project.settings(f"DATABASES |= {{str(place): one for place, one in enumerate({[one for one, _ in TRANSLATED]})}}")
     project.write({"my.cnf": '[client]\nhost=db\nport=3307\nuser=bob\npassword="a b"\ndatabase=shop\nskip-x\n'})
@@ -72,6 +73,7 @@ def test_settings_become_urls(project):
     assert json.loads(output) == [url for _, url in TRANSLATED]
 
 
+@pytest.mark.long
 def test_system_checks_name_what_is_unsupported(project):
     urls = ["django://", "django://missing", "django://dummy", "django://odd", "django://old", "django://u:p@ss@host"]
     project.settings(f"""
@@ -153,6 +155,7 @@ assert app.build().subscribers
 """
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 async def test_one_app_serves_migrations_views_and_the_worker(make_project, kind):
@@ -169,6 +172,7 @@ async def test_one_app_serves_migrations_views_and_the_worker(make_project, kind
     assert items == {f"{item} IMMEDIATE" for item in ("seed", "outside", "inside")}
 
 
+@pytest.mark.long
 def test_only_a_database_with_a_broker_gets_tables(project):
     project.settings("""
         DATABASES["reports"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "reports.sqlite3"}
@@ -192,6 +196,7 @@ def test_only_a_database_with_a_broker_gets_tables(project):
     assert "orders" in output
 
 
+@pytest.mark.long
 @pytest.mark.postgres15
 def test_tls_and_an_assumed_role_on_a_real_server(tmp_path, database15):
     project = Project(tmp_path, database15.as_superuser())

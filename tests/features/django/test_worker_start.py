@@ -17,6 +17,7 @@ TOUCH = "from django_tasks import task\n@task\ndef touch(): open('ran', 'w').clo
 SKIPPED = "vendor.tasks cannot be imported, so workers run without it: ModuleNotFoundError: No module named 'absent'"
 
 
+@pytest.mark.long
 def test_a_worker_runs_without_a_foreign_module(project: Project) -> None:
     project.settings(f"{TASKS}\nINSTALLED_APPS.insert(0, 'vendor')")
     project.write({"vendor/tasks.py": "import absent", "shop/tasks.py": TOUCH})
@@ -29,6 +30,7 @@ def test_a_worker_runs_without_a_foreign_module(project: Project) -> None:
     assert "INFO streamfw" not in log
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", module=["urls"])  # the same path
 @pytest.mark.parametrize("module", ["tasks", "urls"])
 def test_a_worker_refuses_a_broken_project(project: Project, module: str) -> None:
@@ -39,6 +41,7 @@ def test_a_worker_refuses_a_broken_project(project: Project, module: str) -> Non
         assert f"shop.{module} cannot be imported, so no worker can start" in output
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_a_periodic_task_runs_without_autocommit(make_project: Callable[[str], Project], kind: str) -> None:

@@ -27,6 +27,7 @@ async def letters_of(app, name):
     return await (await Administration.of(app.connection()).dead_letters(f"{name}.dead")).list()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("commits", [True, False])
 @pytest.mark.parametrize(
     ("kind", "options"), [("postgres", {}), ("postgres", {"isolation": "repeatable_read"}), ("mysql", {})]

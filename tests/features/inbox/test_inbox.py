@@ -74,6 +74,7 @@ async def earlier(sql, statement, *values):
     return await sql.fetch(with_schema(statement, "streamfw"), *values)
 
 
+@pytest.mark.slow
 @pytest.mark.cases("slow", source="db")
 @pytest.mark.parametrize(
     ("source", "marks", "mode", "batch"),
@@ -178,6 +179,7 @@ async def test_each_mark_has_the_keep_of_its_inbox(database, sql, monkeypatch):
         assert await short.connection("db").mark_store.prune_inbox(3600) == 2, "the operator decides"
 
 
+@pytest.mark.slow
 @modes
 @pytest.mark.usefixtures("migrated")
 async def test_an_outage_shows_in_health_and_not_all_over_the_log(database, mode, monkeypatch, caplog):

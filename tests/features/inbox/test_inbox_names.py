@@ -37,7 +37,7 @@ async def counted(app, counter, count):
     await eventually(lambda: app.snapshot().subscribers[0].counters[counter] >= count, 90)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["kafka", "nats", "rabbit"])
 async def test_retries_and_requeued_letters_keep_their_names(kind, request):
     prefix = "orders"
@@ -82,6 +82,7 @@ async def test_retries_and_requeued_letters_keep_their_names(kind, request):
     assert sorted(handled) == sorted(failures)
 
 
+@pytest.mark.sampled
 @modes
 @pytest.mark.nats
 @pytest.mark.cases("repetition", kind="mysql")  # another database

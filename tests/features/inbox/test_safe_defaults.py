@@ -41,6 +41,7 @@ async def test_a_named_database_has_the_marks_of_its_inbox(kind, request):
     assert handled == ["a", "b", "c"]
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 @databases
 async def test_by_default_a_copy_in_another_process_waits_for_a_handler_that_outlasts_the_lease(kind, request):
@@ -76,7 +77,7 @@ def publish_foreign(url, queue, *bodies):
             connection.Producer().publish(body, routing_key=queue, serializer="json", **message_id)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.rabbit
 @pytest.mark.parametrize("options", [{}, {"batch": Batch(50, 0.2)}, {"commit": SharedCommit()}], ids=str)
 async def test_a_message_without_an_id_waits_until_a_key_allows_it(options, rabbit, tmp_path):
@@ -106,6 +107,7 @@ async def test_a_message_without_an_id_waits_until_a_key_allows_it(options, rabb
     assert sorted(handled) == [*anonymous, "id 1", "id 2"]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.rabbit
 @pytest.mark.parametrize("reverse", [False, True])
@@ -163,6 +165,7 @@ async def test_a_relays_copy_inserts_nothing_into_a_table_without_headers(kind, 
         assert [body for (body,) in cursor.fetchall()] == ["a1", "b1", "-", "-", "c2", "d1", "e1"]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.parametrize("options", [{}, {"commit": SharedCommit()}], ids=str)

@@ -139,6 +139,7 @@ async def test_the_worker_stores_the_input_if_its_publisher_has_not(tmp_path):
             )
 
 
+@pytest.mark.slow
 def test_a_traceback_and_the_column_are_bounded():
     run = history.with_error(Run("here", 1.0), ValueError("ü\0" * 100_000 + " password=hunter2 end"))
     assert MAX_TRACEBACK_BYTES - 10 < len(run.traceback.encode()) <= MAX_TRACEBACK_BYTES
@@ -151,7 +152,7 @@ def test_a_traceback_and_the_column_are_bounded():
         assert (len(runs), runs[-1]) == (kept or len(runs), run)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_killed_attempts_count_and_a_requeue_lets_the_job_wait(tmp_path):
     def command(*arguments):
         code, out, error = runner()(*arguments, "--broker", url)

@@ -38,6 +38,7 @@ async def gone(records, *keys):
     return not await records.read(keys)
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", url="postgres")
 @pytest.mark.parametrize("failure", ["retrying", "dead", "expired"])
 async def test_the_records_of_a_set_last_as_long_as_its_final_message(url, failure):
@@ -100,6 +101,7 @@ async def test_a_set_whose_final_message_will_not_come_back_is_removed(url):
         await eventually(lambda: gone(JobStore.of(connection).jobs(), id, f"{id}.0", f"{id}.1", f"{id}.then"))
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", url="postgres")
 async def test_the_id_of_a_set_has_one_meaning(url):
     may_end, finals = asyncio.Event(), {}
@@ -183,6 +185,7 @@ async def test_a_timeout_shows_the_last_error(url):
                 await jobs.result(asked, None, timeout=0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("names", [["schedule.shop.report"], ["other"]], ids=["listed", "not listed"])
 async def test_a_firing_by_hand_is_a_job(url, names):
     @every(days=1)

@@ -95,6 +95,7 @@ async def test_they_join_the_transaction_of_the_caller(kind, request, monkeypatc
             await reaches(jobs, f"{parts}.then", "done")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("blocks", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 async def test_they_join_the_transaction_of_a_handler(kind, blocks, request):

@@ -76,6 +76,7 @@ async def shop(url):  # noqa: F811
         yield shop
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["publish", "many", "keep", "replace"])
 async def test_the_publisher_cancels_the_job(shop, how):
     async def publish():

@@ -217,7 +217,7 @@ async def test_a_thread_is_told_and_waited_for():
         assert ((await jobs.get(one)).state, tb.published("results")) == ("cancelled", [])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_children_report_fan_out_and_are_killed():
     async with TestApp(service.app) as tb:
         jobs = SyncApp(service.app).jobs

@@ -145,7 +145,7 @@ async def test_a_publisher_that_ends_halfway_leaves_nothing(tmp_path, store):
             assert not await app.connection(store).database.rows(f"select 1 from streamfw_{table}")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_member_that_kills_its_process_ends(tmp_path):
     """celery/celery#2911."""
     url, jobs = f"sqlite:///{tmp_path}/q.db?lease=1", Jobs("killers")

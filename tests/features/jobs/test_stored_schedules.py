@@ -165,6 +165,7 @@ async def test_firings_are_skipped_while_one_waits_for_its_retry(each_store, clo
     assert seen == [2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("seconds_late", "expected"), [(59, ["2026-06-06T12:00:00+00:00"]), (61, [])], ids=["59", "61"]
 )
@@ -210,6 +211,7 @@ async def test_the_cause_in_a_group_of_errors_is_logged(caplog):
     assert "TypeError: the cause" in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_the_next_run_ends_a_retry_that_waits(each_store, ordered_by):

@@ -133,6 +133,7 @@ def test_the_name_of_a_handler_in_jobs_is_refused_unless_it_is_a_queue_too():
     App(ship, broker="memory://", components=[Jobs("ship")], publishers=[Publisher("ship")]).build()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["async", "def", "task"])
 @pytest.mark.parametrize("next_page", [1, 2])
 async def test_a_job_cannot_publish_under_its_own_id(local_url, form, next_page):

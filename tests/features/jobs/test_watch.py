@@ -94,6 +94,7 @@ async def test_a_set_is_followed_until_its_final_message_has_ended(url):
     assert (job.state, job.error, job.members) == ("dead", "no glue", {"done": 2})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("url", "ending"),
     [

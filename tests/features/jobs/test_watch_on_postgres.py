@@ -47,6 +47,7 @@ def gated(gate, **options):
     return work
 
 
+@pytest.mark.sampled
 @without_polls
 @pytest.mark.parametrize("ending", ["return", "commit", "details", "cancel", "set"])
 async def test_another_process_is_notified(database, sql, ending):
@@ -206,6 +207,7 @@ async def test_the_rights_of_the_manual_are_enough(database, sql):
         await sql.execute("drop owned by watching_web, watching_service; drop role watching_web, watching_service")
 
 
+@pytest.mark.sampled
 @pytest.mark.pgbouncer
 @pytest.mark.parametrize("way", ["transaction", "direct_url", "session"])
 async def test_behind_a_pooler(database, sql, way, request):

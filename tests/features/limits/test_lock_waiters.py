@@ -66,6 +66,7 @@ async def status_of(app, queue):
     return next(one for one in queues if one.name == queue)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("unique", [False, True])
 @pytest.mark.parametrize("queue", ["a", "b"])
 async def test_waiters_stay_rows_with_an_age_and_a_place(work, queue, unique):
@@ -95,6 +96,7 @@ async def test_waiters_stay_rows_with_an_age_and_a_place(work, queue, unique):
         assert work.attempts == {1}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_idle", [False, True])
 async def test_a_claim_takes_one_waiter_of_a_free_lock(work, is_idle):
     async with work.running() if is_idle else App(broker=work.url).running() as first:

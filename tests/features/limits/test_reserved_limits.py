@@ -54,6 +54,7 @@ async def test_a_message_costs_no_request_while_permits_are_left(url, claims, mo
         assert claims in ([True], [True, True]), "one for each process"
 
 
+@pytest.mark.slow
 @pytest.mark.cases("repetition", url="postgres")
 @pytest.mark.parametrize("limit", [Limit(1), Limit(2, per=0.1)], ids=["running", "rate"])
 async def test_a_busy_process_lets_a_waiting_one_take_its_turn(url, limit, monkeypatch):

@@ -107,6 +107,7 @@ def test_without_a_database_the_build_refuses() -> None:
         App(work, broker="kafka://127.0.0.1:1", name="shop").build()
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", by_router=True)
 @pytest.mark.parametrize("shared", [None, False, True])
 @pytest.mark.parametrize("by_router", [False, True])

@@ -47,6 +47,7 @@ async def refused(app):
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("by", [None, "key"])
 async def test_a_rate_outlives_processes_that_give_nothing_back(broker, by, monkeypatch):
     monkeypatch.setattr(Reservations, "close", lambda *_: asyncio.sleep(0))
@@ -131,6 +132,7 @@ async def test_one_key_does_not_take_the_turns_of_others(broker):
             await eventually(lambda expected=expected: sorted(seen) == list(expected))
 
 
+@pytest.mark.sampled
 @pytest.mark.postgres
 @pytest.mark.parametrize("by", [None, "key"])
 async def test_many_begins_share_a_round_trip(on_postgres, by, monkeypatch):

@@ -55,6 +55,7 @@ async def with_backlog(server, handler, count=COUNT):
     return lambda: running(handler)
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize("fills", ["before", "meanwhile"])
 async def test_messages_pass_retries_and_dead_letters(server, fills):
     attempts = defaultdict(list)
@@ -93,6 +94,7 @@ async def test_messages_pass_retries_and_dead_letters(server, fills):
         await eventually(lambda: dead == set(range(1, COUNT, 3)))
 
 
+@pytest.mark.long
 async def test_messages_pass_hundreds_of_dead_letters(server):
     seen = set()
 
@@ -110,6 +112,7 @@ async def test_messages_pass_hundreds_of_dead_letters(server):
         await eventually(lambda: not pump.in_flight and app.health().ok)
 
 
+@pytest.mark.repetition
 async def test_a_stop_leaves_waiting_retries_to_the_next_process(server):
     failed, handled = set(), set()
     is_mended = False
@@ -130,6 +133,7 @@ async def test_a_stop_leaves_waiting_retries_to_the_next_process(server):
         await worked_off(lambda: COUNT - len(handled))
 
 
+@pytest.mark.sampled
 async def test_an_ordered_group_drains_or_names_the_remedy(server):
     handled = []
 

@@ -49,6 +49,7 @@ CASES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("call", ["fetch", "settle"])
 @pytest.mark.parametrize("name", CASES)
 async def test_only_a_listed_error_ends_a_running_app(name, call, monkeypatch, caplog):

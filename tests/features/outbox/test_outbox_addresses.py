@@ -33,6 +33,7 @@ async def remind(app, number, key="customer", **options):
     return await app.publish_unique("remind", number, key, delay=HOUR, **options)
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", before=["abc", "a"])
 @pytest.mark.cases("slow", site=["postgres", "postgres-wal"])
 @pytest.mark.cases("repetition", site=["mysql", "postgres"], relay=[False])

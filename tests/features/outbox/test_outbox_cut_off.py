@@ -58,6 +58,7 @@ async def failing(stack, app, cable, fault):
     return sent + await publish(app, ["placed", "ship"], [1], KEYS)
 
 
+@pytest.mark.long
 @pytest.mark.cases("slow", site=["postgres", "postgres-wal"])
 @pytest.mark.cases("slow", fault=["hanging", "unseen"])
 @pytest.mark.cases("slow", other_address=True)
@@ -99,7 +100,7 @@ async def test_held_rows_leave_a_relay_that_hangs(sqlite_site):  # noqa: F811
     assert by_key(got) == by_key(sent)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_relays_that_are_all_cut_off_keep_their_keys(sqlite_site, monkeypatch, caplog):  # noqa: F811
     looks, look = [], relay.RelayFailover.poll
     monkeypatch.setattr(relay.RelayFailover, "poll", lambda *arguments: looks.append(1) or look(*arguments))
@@ -117,6 +118,7 @@ async def test_relays_that_are_all_cut_off_keep_their_keys(sqlite_site, monkeypa
     assert by_key(got) == by_key(sent)
 
 
+@pytest.mark.slow
 async def test_a_relay_that_returns_stays_paused(sqlite_site):  # noqa: F811
     cable = Cable(got := [])
     async with AsyncExitStack() as stack:
@@ -131,6 +133,7 @@ async def test_a_relay_that_returns_stays_paused(sqlite_site):  # noqa: F811
         assert all(one.running for one in app.snapshot().subscribers)
 
 
+@pytest.mark.long
 @pytest.mark.repetition
 @pytest.mark.parametrize("hangs", [False, True])
 @pytest.mark.parametrize("site", ["postgres"], indirect=True)

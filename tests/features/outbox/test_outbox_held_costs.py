@@ -34,6 +34,7 @@ def tries(login):
     return Counter(int(one.body) for one in login.tried)
 
 
+@pytest.mark.slow
 @pytest.mark.cases("repetition", delay=[0.01])
 @pytest.mark.parametrize(
     ("key_of", "relays", "delay"), [(str, 1, 0), (lambda _: None, 2, 0), (lambda n: str(n % 3), 2, 0.01)]
@@ -191,7 +192,7 @@ def counted(store, request, migrated):
     return request.getfixturevalue(f"{store}_reads")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.cases("repetition", store=["mysql"], keys=[1])
 @pytest.mark.parametrize("keys", [1, 10**6])
 @pytest.mark.parametrize("store", ["sqlite", "postgres", "mysql"])

@@ -130,6 +130,8 @@ def problem(app):
     return app.health().components["relay_default"].detail
 
 
+@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.cases("repetition", site=["postgres", "postgres-wal"])
 @pytest.mark.parametrize("refusal", [lambda: Unroutable("nobody reads it"), no_right, full_queue])
 async def test_a_refused_message_holds_back_only_its_name_and_key(site, refusal, caplog):
@@ -151,6 +153,7 @@ async def test_a_refused_message_holds_back_only_its_name_and_key(site, refusal,
         assert by_key(one for one in got if one[1] == name) == by_key(one for one in sent if one[1] == name)
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", site=["postgres", "postgres-wal"])
 @pytest.mark.parametrize("named", [False, True])
 async def test_a_relay_without_a_right_leaves_the_row_to_another(site, named, monkeypatch):
@@ -546,6 +549,7 @@ def logins(server, request, migrated):
     return request.getfixturevalue(f"{server}_logins")
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", server=["rabbit", "redis", "nats"])
 @pytest.mark.parametrize("server", ["rabbit", "redis", "nats", "postgres", "mysql"])
 async def test_neighbours_with_their_own_logins(server, logins, sqlite_site):
@@ -581,6 +585,7 @@ async def test_a_login_that_may_not_write_marks_lacks_a_right(postgres_logins, d
     assert lacks_right(refusal)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("server", ["rabbit", pytest.param("kafka", marks=pytest.mark.repetition)])
 async def test_orders_ship_although_nobody_reads_their_event(server, sqlite_site, request):
     url, shipped, placed = request.getfixturevalue(server).url, [], []
@@ -612,6 +617,7 @@ async def test_orders_ship_although_nobody_reads_their_event(server, sqlite_site
                 await eventually(lambda: len(placed) == 30 and app.health().ok, 60)
 
 
+@pytest.mark.long
 @pytest.mark.kafka
 async def test_a_row_waits_for_a_right_on_kafka(services_directory, sqlite_site):
     settings = {"authorizer.class.name": AUTHORIZER, "allow.everyone.if.no.acl.found": "true"}

@@ -264,6 +264,7 @@ async def test_a_wait_for_the_mark_of_a_success_is_no_timeout(marker, monkeypatc
         assert (runs, pumps_of(app)[0].counters.acked) == ([1], 1)
 
 
+@pytest.mark.slow
 async def test_a_busy_publisher_repeats_a_lost_message_after_an_outage(monkeypatch) -> None:
     seen: list[int] = []
     events, tracked = Forgetful(), Tracked("db", ["orders"], again=1, in_memory=True)

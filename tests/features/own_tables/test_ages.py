@@ -24,6 +24,7 @@ async def first_age(db, table):
         return pump.unstarted.count_and_age()[1]
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", due=[-3600, None])
 @pytest.mark.parametrize(("made", "due"), [(-2 * HOUR, -HOUR), (-HOUR, -2 * HOUR), (-HOUR, None), (None, -HOUR)])
 async def test_a_fetched_row_ages_from_the_later_of_its_times(db, made, due):
@@ -37,6 +38,7 @@ async def test_a_fetched_row_ages_from_the_later_of_its_times(db, made, due):
     assert HOUR <= age <= HOUR + time.time() - began
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("due", [0, 5 * HOUR, -(2**62)])
 async def test_a_due_time_that_means_at_once_is_no_age(db, due):
     began = time.time()

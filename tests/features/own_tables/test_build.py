@@ -26,6 +26,7 @@ def refused(words):
     return pytest.RaisesGroup(pytest.RaisesExc(BuildError, match=words))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("roles", "options", "words"),
     [
@@ -72,6 +73,7 @@ def test_a_colon_in_a_literal_a_cast_or_a_comment_is_no_value():
     assert fill_placeholders(sql, lambda name: "?") == sql.replace(":id", "?").replace(':"Job id"', "?")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "role"),
     [

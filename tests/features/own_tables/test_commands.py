@@ -51,6 +51,7 @@ async def test_an_apps_former_queue_is_shown_and_forgotten_without_its_table(db,
     assert "has no group to forget" in (await run("forget", "job", "--group", "shop", *app, "--yes"))[2]
 
 
+@pytest.mark.repetition
 async def test_commands_with_an_app(db, run):
     app = "--app", "own_service:app"
     await db.fill(7)
@@ -111,6 +112,7 @@ async def failed_once(db, table, count):
         await db.has(count, db.messages)
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize("roles", [{}, {"done": "done"}, {"status": "state", "status_pending": 1, "status_done": 2}])
 async def test_a_copied_letter_goes_back_to_its_table_as_it_was(db, roles):
@@ -186,6 +188,7 @@ async def test_rows_behind_a_delayed_row_of_their_key_count_as_delayed(db):
         ] == [(0, 2)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "roles"), [("$json", {"dead": "dead"}), ("$bytes", {"done": "done"}), ("text", {}), ("$json", {})]
 )
@@ -224,6 +227,7 @@ async def test_what_a_group_has_left_in_the_standard_table(db):
         assert await Administration.of(connection).withdraw("job", "shop (standard table)") == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("id", ["id", ("customer", "id")], ids=str)
 async def test_dead_rows_are_read_in_pages_in_the_order_of_their_list(db, id):
     await db.fill(510, lambda n: f"o''{n % 2}")

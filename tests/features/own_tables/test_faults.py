@@ -21,6 +21,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize(
     ("role", "kind"),
@@ -151,6 +152,7 @@ async def test_a_refused_outcome_fails_health_and_repeats_nothing(db, form):
     await refused_outcome(db, form, skip=False)
 
 
+@pytest.mark.sampled
 async def test_a_lost_row_is_not_handled_again_while_its_success_is_blocked(db, form):
     await db.fill(1)
     await db.refuse_updates("new.n = 1 and new.done_at is not null", False)
@@ -196,6 +198,7 @@ async def test_an_outcome_that_a_trigger_skips_is_refused_too(db, form):
     await refused_outcome(db, form, skip=True)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("option", "outcome"), [("on_done", ACK), ("on_dead", DeadLetter("no"))], ids=["done", "dead"])
 async def test_a_statement_that_leaves_its_row_pending_is_rolled_back(db, form, option, outcome):
     await db.fill(1)
@@ -265,6 +268,7 @@ async def test_a_silent_claim_does_not_stop_the_renewal_of_a_leased_row(db, form
         assert set(renewed) == {leased.id, locked.id}
 
 
+@pytest.mark.sampled
 @only("rowlock")
 @pytest.mark.parametrize("is_another_server", [False, True])
 async def test_a_locked_row_outlasts_the_loss_of_another_connection_to_its_server(db, form, is_another_server):
@@ -340,6 +344,7 @@ async def test_the_statement_for_retries_runs_without_a_stored_pause(db, form):
     assert await db.column("select n from effect") == [1, 2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("outcomes", [(ACK, ACK), (DeadLetter("stale"), Retry(3600))])
 async def test_a_stale_delivery_beside_the_new_one_runs_no_statement(db, outcomes):
     await db.fill(1)
@@ -351,6 +356,7 @@ async def test_a_stale_delivery_beside_the_new_one_runs_no_statement(db, outcome
     assert await db.column("select n from effect") == [2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", [None, "key"])
 async def test_the_batch_of_a_deleted_row_does_not_wait_for_its_lease(db, order):
     await db.fill(6, lambda n: "k")
@@ -372,6 +378,7 @@ async def test_the_batch_of_a_deleted_row_does_not_wait_for_its_lease(db, order)
     assert await db.column("select max(tries) from job") == [1]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", [None, "key"])
 @pytest.mark.parametrize("garbled", [4, 6], ids=["before it", "after it"])
 async def test_an_undecodable_row_in_the_batch_of_a_deleted_row_does_not_wait_for_its_lease(db, order, garbled):
@@ -398,6 +405,7 @@ async def passed_over(db, table, ordered_by=None):
     assert left == ([3, 6] if ordered_by else [3])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_a_row_whose_lease_is_refused_is_passed_over(db, ordered_by):
     await db.refuse_updates("new.n = 3")

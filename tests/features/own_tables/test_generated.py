@@ -9,11 +9,13 @@ from .trials import try_tables
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
+@pytest.mark.repetition
 @pytest.mark.cases("repetition", db="postgres")  # another form of the same
 async def test_each_row_of_any_table_is_handled(db):
     await try_tables(db, [*range(11), 211])  # that one has a question mark in the name of a value
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fixture", "first"), [("database", 0), pytest.param("database15", 1000, marks=pytest.mark.repetition)]
 )

@@ -15,6 +15,7 @@ class Note(msgspec.Struct):
     note: str
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", transactional=False)
 @pytest.mark.parametrize(("kind", "transactional"), [(Note, False), (dict, True)])
 async def test_columns_that_nothing_names_may_change(db, form, kind, transactional, caplog):

@@ -33,6 +33,7 @@ def web(db, *handlers, **options):
     return App(*handlers, broker=db.broker(), name="web", **options).running()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("was_known", [False, True])
 async def test_each_way_to_publish_is_refused(db, was_known):
     async with web(db) as app:

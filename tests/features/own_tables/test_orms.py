@@ -140,6 +140,7 @@ def orm(db, request):
         thread.submit(made.close).result()
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize("kind", KINDS)
 async def test_the_orm_and_the_handler_see_the_same_values(db, orm, kind):

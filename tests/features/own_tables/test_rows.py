@@ -133,6 +133,7 @@ async def test_due_time_priority_filter_and_queue_name(db, form):
     assert seen == [(2, None, 1577836800, "two"), (1, "x", 1577836800, "one"), (5, None, 1577836800, "t:5")]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("index", ["", "create index next on t (place, at)"], ids=["sorted", "indexed"])
 async def test_rows_are_claimed_by_priority_due_time_order_and_id_and_a_null_time_comes_last(db, index):
     early, late = db.at(-20), db.at(-10)
@@ -207,6 +208,7 @@ async def test_the_services_own_sql(db, form):
     ]
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize("batch", [None, Batch(7, wait=0.01)], ids=["single", "batch"])
 async def test_a_transaction_commits_its_writes_with_the_row(db, form, batch):
@@ -232,6 +234,7 @@ async def test_a_transaction_commits_its_writes_with_the_row(db, form, batch):
     assert await db.count("job where customer = 'seen'") == 30 and await db.count("job where tries > 1")
 
 
+@pytest.mark.sampled
 @without("rowlock")
 async def test_a_shared_commit(db, form):
     await db.fill(40)
@@ -246,6 +249,7 @@ async def test_a_shared_commit(db, form):
     assert await db.column("select n from effect order by n") == [*range(1, 15), *range(16, 41)]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.cases("repetition", form="advisory")
 @pytest.mark.cases("repetition", db=["mysql", "postgres"], form="lease", transactional=True)  # another form of the same
@@ -294,6 +298,7 @@ async def test_a_key_does_not_wait_for_the_lease_of_a_row_that_a_later_row_has_i
     assert runs == [(1, 1), (1, 1), (2, 1)]
 
 
+@pytest.mark.sampled
 @without("rowlock")
 @pytest.mark.parametrize("due", ["run_at", None])
 async def test_failing_keys_leave_room_for_others(db, form, due, monkeypatch):
@@ -314,6 +319,7 @@ async def test_failing_keys_leave_room_for_others(db, form, due, monkeypatch):
     assert sorted(begun) == [*range(1, 31), *range(121, 131)]
 
 
+@pytest.mark.sampled
 @without("rowlock")
 @pytest.mark.parametrize("holds", [True, False])
 async def test_a_row_that_is_not_due_holds_back_its_key_unless_it_is_a_retry_that_may_be_passed(db, form, holds):
@@ -323,6 +329,7 @@ async def test_a_row_that_is_not_due_holds_back_its_key_unless_it_is_a_retry_tha
         assert [row.id for row in await fetch(source)] == ([5] if holds else [4, 5])
 
 
+@pytest.mark.sampled
 async def test_large_bodies_come_in_parts_and_a_giant_is_set_aside(db, form):
     await db.sql("create table t (id $serial, body $bytes, held $time null, dead bool not null default false)")
     table, sizes = bare(form, payload="body", dead="dead"), []
@@ -397,6 +404,7 @@ async def test_an_idle_source_finds_the_next_integer_time(db):
             assert 0 < await source._table.next_due(time.monotonic()) <= 60
 
 
+@pytest.mark.sampled
 async def test_integer_times_as_in_the_jobs_of_laravel(db, form):
     began = int(time.time())
     await db.sql(
@@ -434,6 +442,7 @@ async def test_integer_times_as_in_the_jobs_of_laravel(db, form):
     assert await db.count("jobs where available_at - created_at between 7200 and 7202 and attempts = 0") == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_a_status_with_its_values(db, form, transactional):
@@ -470,6 +479,7 @@ async def test_a_status_with_its_values(db, form, transactional):
     assert sorted(seen) == [1, 1, 2, 2, 5]
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", kind=["bigint null", "bool null", "smallint null"])
 @pytest.mark.parametrize("kind", ["bigint null", "int not null default 0", "smallint null", "bool null"])
 async def test_a_mark_is_a_time_or_a_flag(db, kind):

@@ -63,6 +63,7 @@ async def test_a_time_that_is_never_null_cannot_mark_rows(db):
     assert "done='run_at': a time must be null" in await refusal(db, jobs(due=None, done="run_at"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("action", ["cascade", "set null"])
 async def test_the_children_of_a_dead_row_are_never_lost(db, action):
     await db.sql(CHILD.format(f"on delete {action}"))
@@ -81,6 +82,7 @@ async def test_a_foreign_key_that_forbids_deletions_is_named(db, caplog):
         assert "a foreign key of mail forbids" in await refusal(db, jobs(done=None))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ids", ["id", ("k", "id")], ids=["alone", "with the key"])
 async def test_an_order_needs_a_column_that_grows(db, ids):
     await db.sql(
@@ -107,6 +109,7 @@ async def test_an_order_asks_for_an_index_on_the_key(db, caplog):
         assert "index" not in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize(
     "roles",
@@ -130,6 +133,7 @@ async def test_a_missing_index_is_a_warning_whose_advice_ends_it(db, caplog, rol
         await db.sql(*advice, "select 1")
 
 
+@pytest.mark.sampled
 async def test_a_table_with_its_indexes_starts_without_a_warning(db, form, caplog):
     async with db.running(handler_of(jobs(form))):
         assert "index" not in caplog.text

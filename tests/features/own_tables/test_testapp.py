@@ -14,6 +14,7 @@ from streamfw.testing import TestApp
 from .kit import Job, NewJob, jobs
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize("live", [False, True])
 async def test_rows_are_messages_with_any_codec(db, form, live):
@@ -49,6 +50,7 @@ async def test_rows_are_messages_with_any_codec(db, form, live):
     assert await db.count("job") == 4 * live
 
 
+@pytest.mark.sampled
 async def test_settle_waits_for_rows_of_other_programs_but_not_for_retries(db, form):
     ordered_by = None if form == "rowlock" else "key"
 

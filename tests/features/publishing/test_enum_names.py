@@ -50,6 +50,7 @@ def refusal_of(app):
     return str(refusal)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("base", ["str", "plain", "StrEnum"])
 @pytest.mark.parametrize("broker", BROKERS)
 async def test_a_member_means_its_value_and_stored_names_stay(broker, url, base):
@@ -93,6 +94,7 @@ SOURCES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("broker", "make"), [(name.partition("-")[0], SOURCES[name]) for name in SOURCES], ids=SOURCES)
 async def test_a_source_gets_what_is_published_to_its_name(url, make):
     queues = new_queues()

@@ -80,6 +80,7 @@ def load(request, monkeypatch, tmp_path):
         sys.modules.pop(name, None)
 
 
+@pytest.mark.sampled
 async def test_the_running_app_publishes(load):
     app, notices = load("memory://mq")  # A connection of the child's own would reach nobody.
     async with app.running():
@@ -90,6 +91,7 @@ async def test_the_running_app_publishes(load):
         await eventually(lambda: notices.got == [1, 2])
 
 
+@pytest.mark.sampled
 async def test_a_test_app_gets_the_message(load, tmp_path):
     app, notices = load(f"sqlite:///{tmp_path}/real.db")
     async with TestApp(app) as tb:
@@ -100,6 +102,7 @@ async def test_a_test_app_gets_the_message(load, tmp_path):
     assert not (tmp_path / "real.db").exists()
 
 
+@pytest.mark.sampled
 async def test_another_app_finds_the_queue(load, tmp_path):
     app, notices = load(f"sqlite:///{tmp_path}/shop.db")
     async with app.running():

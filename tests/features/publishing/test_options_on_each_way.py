@@ -269,6 +269,7 @@ class Shop:
 roles = pytest.mark.parametrize("role", ["broker", "store"])
 
 
+@pytest.mark.sampled
 @roles
 async def test_each_option_reaches_the_queue(local_url, role):
     cases = [{**case, "message_id": "delayed"} if case.get("delay") else dict(case) for case in CASES]
@@ -295,6 +296,7 @@ async def test_each_option_reaches_the_queue(local_url, role):
             assert priorities == sorted(priorities), way
 
 
+@pytest.mark.sampled
 @roles
 async def test_an_event_that_nobody_hears_leaves_nothing(local_url, role):
     shop = Shop(local_url, role, [{"allow_unroutable": True}], name="default", strict_names=True)

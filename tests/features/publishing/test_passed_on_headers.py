@@ -11,6 +11,7 @@ from tests.brokers.kafka.kafka_kit import new_name
 from tests.helpers import eventually
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("letters", ["placed.dead", "failed"])
 @pytest.mark.parametrize("kind", ["testapp", "kafka"])  # on NATS, a wildcard that takes dead letters is refused
 async def test_a_pattern_gets_the_event_and_not_the_letter(kind, letters, request):

@@ -61,6 +61,7 @@ async def transaction(kind, server, statement="select count(*) from job"):
         connection.commit()
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", kind="postgres")
 @pytest.mark.parametrize("way", ["using", "handler"])
 async def test_the_age_counts_from_the_publish(kind, server, way):

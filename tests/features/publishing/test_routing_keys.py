@@ -20,6 +20,7 @@ def stored(url, directory):
     return {"brokers": {"default": url, "db": f"sqlite:///{directory}/store.db"}, "store": "db"}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["testapp", "rabbit", "rabbit_outbox"])
 async def test_the_events_of_a_user_keep_their_order(way, request, tmp_path):
     url = "amqp://127.0.0.1:1" if way == "testapp" else request.getfixturevalue("rabbit").url
@@ -47,6 +48,7 @@ async def test_another_broker_refuses_a_routing_key(tmp_path):
             await app.publish("events", 1, routing_key="user.created")
 
 
+@pytest.mark.sampled
 @pytest.mark.rabbit
 @pytest.mark.parametrize("kind", ["topic", "direct", "fanout", "headers"])
 @pytest.mark.parametrize("way", ["direct", "delayed", "handler"])

@@ -118,6 +118,7 @@ COPIES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("copy", COPIES)
 async def test_headers_that_outlive_their_handler_do_not_steer(local_url, copy):
     saved = asyncio.Queue()

@@ -90,6 +90,7 @@ async def work_off(process, count, limit):
     return done
 
 
+@pytest.mark.sampled
 @on(UNORDERED + ORDERED)
 async def test_each_group_gets_its_own_rows_by_priority_and_then_by_age(claims):
     async with claims.groups() as groups:
@@ -105,6 +106,7 @@ async def test_each_group_gets_its_own_rows_by_priority_and_then_by_age(claims):
     assert await claims.rows.db.column(f"select message_id from {claims.rows.table}") == ["b1"] * len(groups)
 
 
+@pytest.mark.sampled
 @on([case for case in UNORDERED + ORDERED if not case.startswith("sqlite")])
 async def test_a_locked_row_holds_back_only_the_later_rows_of_its_key_in_its_group(claims):
     sent = ["a1", "b1", "c1", "a2", "b2", "c2", "a3", "b3", "c3", "z1"]
@@ -131,6 +133,7 @@ async def test_a_locked_row_holds_back_only_the_later_rows_of_its_key_in_its_gro
         assert texts_of(found) == expected
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("claims", "failing_keys"),
     [(case, "ab") for case in UNORDERED + ORDERED] + [(case, "a-") for case in ORDERED if "standard" in case],
@@ -156,6 +159,7 @@ async def test_a_retry_holds_back_only_its_key_in_its_group(claims, failing_keys
             assert texts_of(await group.until("z1")) == [text for text in sent if text[0] != key or not claims.order]
 
 
+@pytest.mark.sampled
 @on([case for case in ORDERED if "own" in case])
 @pytest.mark.parametrize("late", [1, 40])
 async def test_rows_that_are_committed_late_wait_for_a_running_row_of_their_key(claims, late):

@@ -40,6 +40,7 @@ def content(delivery):
 # ------------------------------------------------------------------- attempts
 
 
+@pytest.mark.sampled
 @on(PLACES)
 async def test_a_row_comes_back_whole_and_only_a_counted_retry_uses_an_attempt(rows):
     outcomes = [(Retry(0), 2), (Retry(0, counted=False), 2), (RELEASE, 2)]
@@ -54,6 +55,7 @@ async def test_a_row_comes_back_whole_and_only_a_counted_retry_uses_an_attempt(r
             assert (content(delivery), delivery.attempt, delivery.recovered) == (sent, attempt, 0), outcome
 
 
+@pytest.mark.sampled
 @on(ORDERED)
 async def test_an_ordered_row_is_put_back_whole_and_with_its_attempt(rows):
     async with rows.process(ordered_by="key") as process:
@@ -70,6 +72,7 @@ async def test_an_ordered_row_is_put_back_whole_and_with_its_attempt(rows):
         assert (content(delivery), delivery.attempt) == (sent, 4)
 
 
+@pytest.mark.sampled
 @on(ORDERED)
 async def test_the_successor_of_a_killed_process_goes_on_counting(rows):
     """A lease counts its attempt in advance, so its end uses one. The end of an advisory lock does not."""
@@ -84,6 +87,7 @@ async def test_the_successor_of_a_killed_process_goes_on_counting(rows):
         assert delivery.attempt == (4 if rows.form == "lease" else 3)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("rows", "order"),
     [(place, order) for place in LEASED for order in (None, "key")]
@@ -109,6 +113,7 @@ async def _first_id(rows):
 # ------------------------------------------------------------------ one owner
 
 
+@pytest.mark.sampled
 @on(PLACES)
 async def test_a_claim_takes_no_row_that_is_in_work_or_waits(rows):
     """At the flush, row locks become leases."""
@@ -124,6 +129,7 @@ async def test_a_claim_takes_no_row_that_is_in_work_or_waits(rows):
             assert bodies(await other.until(text)) == [text.encode()]
 
 
+@pytest.mark.sampled
 @on(LEASED)
 @any_order
 async def test_no_statement_changes_a_row_that_another_process_has_taken(rows, order):
@@ -165,6 +171,7 @@ async def _letters(process):
     return bodies(await (await Administration.of(process.connection).dead_letters("q.dead")).list())
 
 
+@pytest.mark.sampled
 @on(PLACES)
 async def test_a_dead_letter_outlasts_the_removal_of_its_queue(rows):
     async with rows.process() as process:
@@ -181,6 +188,7 @@ async def test_a_dead_letter_outlasts_the_removal_of_its_queue(rows):
 # ---------------------------------------------------------------------- order
 
 
+@pytest.mark.sampled
 @on([place for place in ORDERED if not place.startswith("sqlite")])
 async def test_no_row_overtakes_a_locked_one_of_its_key(rows):
     sent = [b"a1", b"a2", b"a3"]
@@ -204,6 +212,7 @@ async def test_no_row_overtakes_one_in_the_middle_of_its_key_that_is_not_due(row
         assert sorted(bodies(await process.until("b1"))) == [b"a1", b"b1"]
 
 
+@pytest.mark.sampled
 @on(ORDERED)
 async def test_each_pause_that_is_put_back_holds_its_key(rows):
     """The key `a` has a hold already, which is over."""
@@ -229,6 +238,7 @@ async def _commit_effect(rows, process, deliveries, terms=None, following=None):
         await unit.finish(ACK)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("rows", "kind"),
     [(place, kind) for place in LEASED for kind in ("plain", "shared")]

@@ -25,6 +25,7 @@ def rows(request, migrated):
         yield Rows(db, table, form)
 
 
+@pytest.mark.sampled
 @on(PLACES)
 async def test_a_transaction_that_ends_in_a_retry_rolls_back_and_returns_its_row(rows):
     async with rows.process(transactional=True, workers=1) as process:
@@ -54,6 +55,7 @@ async def test_a_claim_that_has_outlasted_its_lease_is_given_back(rows, monkeypa
         assert row.claim.until > time.monotonic()
 
 
+@pytest.mark.sampled
 @on(PLACES)
 async def test_bodies_that_are_read_after_the_claim_arrive_whole_and_in_order(rows, monkeypatch):
     # The first claim expects small bodies.

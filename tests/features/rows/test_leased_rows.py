@@ -88,6 +88,7 @@ async def test_the_outcome_of_a_lost_delivery_leaves_the_next_one_open(table):
     assert await table.stored() == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_noticed", [False, True])
 async def test_a_late_success_ends_only_the_message_that_has_run(table, has_noticed):
     await table.fill("abc")
@@ -127,6 +128,7 @@ async def test_no_row_overtakes_a_locked_one_of_its_key(table):
     assert sorted(numbers(rest)) == [1, 2, 4, 5, 6]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shared", [False, True])
 async def test_a_transaction_with_one_lost_row_commits_nothing(table, shared):
     await table.db.sql("create table effect (n int)")

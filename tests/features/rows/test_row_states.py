@@ -111,11 +111,13 @@ def states_of(messages):
     return {message.message_id for message in messages}
 
 
+@pytest.mark.sampled
 @in_each_table
 async def test_a_claim_takes_the_due_rows(queue):
     await queue.assert_delivers(DUE)
 
 
+@pytest.mark.sampled
 @in_each_table
 async def test_status_and_peek_tell_the_states_apart(queue):
     (status,) = [
@@ -129,6 +131,7 @@ async def test_status_and_peek_tell_the_states_apart(queue):
         assert status.waiting in (len(DUE), len(DUE) + 1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("queue", [case for case in CASES if "standard-lease" in case], indirect=True)
 async def test_the_row_of_a_killed_process_counts_as_crashed_and_not_as_claimed(queue):
     assert states_of(await Administration.of(queue.connection).claimed(queue.subscription, 100)) == {"claimed"}
@@ -137,18 +140,21 @@ async def test_the_row_of_a_killed_process_counts_as_crashed_and_not_as_claimed(
     assert (status.crashed, status.crashes) == ("killed", 2)
 
 
+@pytest.mark.sampled
 @in_each_table
 async def test_a_purge_spares_only_the_claimed_row(queue):
     assert await queue.remove() == (FREE, 1)
     await queue.assert_delivers(set())
 
 
+@pytest.mark.sampled
 @in_each_table
 async def test_a_discard_finds_each_free_row(queue):
     for state in STATES:
         assert await queue.remove(message_id=state) == ({state} & FREE, state == "claimed"), state
 
 
+@pytest.mark.sampled
 @in_each_table
 async def test_only_a_paused_retry_is_made_due(queue):
     assert states_of(await Retrying.of(queue.connection).retries(queue.subscription)) - {"retry_due"} == {
@@ -158,6 +164,7 @@ async def test_only_a_paused_retry_is_made_due(queue):
     await queue.assert_delivers(DUE | {"retry_paused"})
 
 
+@pytest.mark.sampled
 @in_each_table
 async def test_a_requeue_returns_only_the_dead_letter(queue):
     letters = await Administration.of(queue.connection).dead_letters("q.dead")
@@ -166,6 +173,7 @@ async def test_a_requeue_returns_only_the_dead_letter(queue):
     await queue.assert_delivers(DUE | {"dead"})
 
 
+@pytest.mark.sampled
 @in_each_table
 async def test_a_purge_of_letters_removes_no_other_row(queue):
     letters = await Administration.of(queue.connection).dead_letters("q.dead")
@@ -173,6 +181,7 @@ async def test_a_purge_of_letters_removes_no_other_row(queue):
     assert await queue.remove() == (FREE, 1)
 
 
+@pytest.mark.sampled
 @in_our_tables
 async def test_a_cancel_finds_each_free_row(queue):
     assert {
@@ -181,6 +190,7 @@ async def test_a_cancel_finds_each_free_row(queue):
     await queue.assert_delivers(set())
 
 
+@pytest.mark.sampled
 @in_our_tables
 async def test_a_reschedule_finds_each_free_row(queue):
     assert {

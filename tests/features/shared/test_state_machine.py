@@ -212,7 +212,7 @@ class Trial:
             assert self.machine.leased == sum(e.until is not None for e in self.open.values())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("first", [0, *(pytest.param(n, marks=pytest.mark.repetition) for n in range(60, 1500, 60))])
 def test_it_agrees_with_the_model(first):
     for seed in range(first, first + 60):
@@ -305,7 +305,7 @@ def memory():
     tracemalloc.stop()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_bytes_per_message(memory):
     before, machine = memory(), StateMachine()
     scan(machine, list(range(1, 101)) * 1200)
@@ -316,7 +316,7 @@ def test_bytes_per_message(memory):
     assert memory() - before <= 32 * 120_000
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("flood", [150_000, pytest.param(5_000_000, marks=pytest.mark.repetition)])
 def test_a_flood_costs_no_memory_and_hides_no_key(memory, flood):
     before, machine, hashes = memory(), StateMachine(), pack_int64s([1 << 15] * 5000)

@@ -20,6 +20,7 @@ def run(*command, **variables):
     return done.stdout.strip()
 
 
+@pytest.mark.long
 @pytest.mark.tools
 def test_javascript(server):
     assert run("node", HERE / "javascript/client.cjs", server.url, NODE_PATH=str(node_modules())) == "ok"

@@ -63,6 +63,7 @@ class Traffic:
                 self.deleted.update(done)
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("rounds", "pause"), [(1, 0.1), pytest.param(20, 0.01, marks=pytest.mark.repetition)])

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.usefixtures("migrated")
 LARGE = "x" * 200_000
 
 
+@pytest.mark.sampled
 @pytest.mark.postgres
 @pytest.mark.parametrize("in_attribute", [False, True])
 async def test_large_receives_wait_for_each_other(database, monkeypatch, in_attribute):

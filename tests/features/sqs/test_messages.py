@@ -277,6 +277,7 @@ def test_a_client_that_has_gone_takes_no_message(server):
     assert [one["Attributes"]["ApproximateReceiveCount"] for one in queue.poll()] == ["1"]
 
 
+@pytest.mark.long
 async def test_too_many_messages_in_flight(server, store):
     queue = server.queue()
     await store.administer(f"select streamfw.publish('{queue.name}', 'x'::bytea) from generate_series(0, 100000)")

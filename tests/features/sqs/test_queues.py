@@ -109,6 +109,7 @@ async def test_retention(server, store):
     assert bodies(queue.receive()) == ["new"]
 
 
+@pytest.mark.long
 async def test_messages_age_while_nobody_sends_or_receives(database, tmp_path):
     """Also without a server, and behind more messages than one statement moves into the log."""
     dead, attributes = "arn:aws:sqs:us-east-1:000000000000:dead", {"MessageRetentionPeriod": 600}

@@ -128,6 +128,7 @@ def test_malformed_and_unknown_handles(server):
             server.sqs.cancel_message_move_task(TaskHandle=handle)
 
 
+@pytest.mark.long
 def test_a_task_outlives_its_server(database, tmp_path):
     with Server(tmp_path, "--broker", database.dsn) as server:
         dead = server.queue(fifo=True)

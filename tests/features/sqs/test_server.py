@@ -38,6 +38,7 @@ def test_signatures(server, monkeypatch):
         server.sqs.list_queues()
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", text="is not Postgres")
 @pytest.mark.parametrize(
     ("arguments", "variables", "text"),
@@ -61,6 +62,7 @@ def test_refusals_at_the_start(tmp_path, arguments, variables, text):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.long
 def test_one_command_keeps_its_queues_and_answers_long_polls_at_its_end(tmp_path, threads):
     with Server(tmp_path, keys=False) as server:
         queue, empty = server.queue(), server.queue()
@@ -77,6 +79,7 @@ def test_one_command_keeps_its_queues_and_answers_long_polls_at_its_end(tmp_path
         assert f"https://127.0.0.1/sqs/111111111111/{queue.name}" in server.sqs.list_queues()["QueueUrls"]
 
 
+@pytest.mark.long
 def test_malformed_and_oversized_requests_without_keys(tmp_path):
     with (
         Server(tmp_path, keys=False) as server,
@@ -113,6 +116,7 @@ def test_malformed_and_oversized_requests_without_keys(tmp_path):
                 assert raw.recv(100).split()[1] == status
 
 
+@pytest.mark.long
 @pytest.mark.postgres15
 def test_a_queue_on_postgres_15(database15, tmp_path):
     with Server(tmp_path, "--broker", database15.dsn) as server:
@@ -124,6 +128,7 @@ def test_a_queue_on_postgres_15(database15, tmp_path):
         queue.delete_queue()
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 def test_an_outage_of_the_database(own_postgres, tmp_path):
     with (

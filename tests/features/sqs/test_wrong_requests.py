@@ -85,6 +85,7 @@ def test_missing_parameters(server):
     assert queue.counts() == (0, 1, 0)
 
 
+@pytest.mark.long
 def test_wrong_parameters_change_nothing(server):
     queue, permission = server.queue(), {"Label": "l", "AWSAccountIds": ["1" * 12], "Actions": ["SendMessage"]}
     before = queue.attributes()

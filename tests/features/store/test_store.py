@@ -224,6 +224,7 @@ async def test_a_schedule_is_kept_in_the_store_and_publishes_on_the_default_brok
     assert (app.build().subscribers[0].broker, app.build().warnings) == ("db", [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [Limit(1), Limit(3), Limit(1, by="key")])
 async def test_processes_share_a_limit_and_take_turns(bare, limit, monkeypatch):
     monkeypatch.setattr(reservations, "_MIN_VALID_SECONDS", 0.05)

@@ -144,6 +144,7 @@ async def test_hooks_have_the_context_of_their_message(site, kind):
     assert site.waiting("sold") == [1, 2, 3]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("site", ["sqlite", "mysql", "postgres"], indirect=True)
 @pytest.mark.parametrize("kind", ["django", "session", pytest.param("async session", marks=pytest.mark.repetition)])
 async def test_hooks_of_the_orm_run_only_after_a_commit(site, kind):
@@ -172,6 +173,7 @@ async def test_hooks_of_the_orm_run_only_after_a_commit(site, kind):
     assert hooks == site.sales() == [4]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("site", ["sqlite", "mysql", "postgres"], indirect=True)
 @pytest.mark.parametrize("queue_in", ["the store", "another broker"])
 async def test_the_rollback_of_a_shared_commit_restores_every_body(site, queue_in):

@@ -86,6 +86,7 @@ def with_tables(app):
     return events
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("site", "caller"), CELLS, indirect=["site"])
 def test_no_way_to_publish_creates_a_loop_after_the_first_use(site, caller, loops):
     orders = Publisher[int]("orders")

@@ -22,7 +22,7 @@ def run(tmp_path):
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_the_first_app_may_start_while_a_listener_runs_in_this_or_another_thread(run):
     assert run("listeners") == ""
@@ -30,7 +30,7 @@ def test_the_first_app_may_start_while_a_listener_runs_in_this_or_another_thread
     assert run("transactional_app") == ""
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("warns", "most", "most_with_20_objects"), [(True, 1.05, 1.08), (False, 1.0, 1.0)])
 def test_the_calls_of_a_small_session(run, warns, most, most_with_20_objects):
     with_20_objects, *small = map(float, run("cost", warns).split())
@@ -38,13 +38,13 @@ def test_the_calls_of_a_small_session(run, warns, most, most_with_20_objects):
     assert with_20_objects <= most_with_20_objects
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("warns", [True, False])
 def test_the_publish_that_builds_the_app_is_watched(run, warns):
     assert ("pass using=session" in run("one_escape", warns)) is warns
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_refusal_on_sqlite_does_not_depend_on_the_warnings(run):
     assert "SQLite has one write lock" in run("locked_write", warns=False)
 

@@ -24,6 +24,8 @@ CELLS = [
 ]
 
 
+@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.cases("slow", caller=["def handler", "def joined session"])
 @pytest.mark.parametrize(("site", "way", "caller"), CELLS, indirect=["site"])
 async def test_only_a_commit_changes_the_deadlines(site, way, caller):

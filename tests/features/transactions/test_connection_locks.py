@@ -24,6 +24,7 @@ LOCKS = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.sampled
 @LOCKS
 @pytest.mark.parametrize("kind", KINDS)
 async def test_the_connection_of_a_handler_refuses_the_lock(site, lock, remedy, kind, caplog, monkeypatch):

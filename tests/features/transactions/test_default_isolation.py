@@ -67,6 +67,7 @@ async def assert_each_message_withdraws_once(site, kind, form, engine_options=No
     assert site.sql(BALANCE) == [(100 - MESSAGES,)]
 
 
+@pytest.mark.sampled
 @pytest.mark.postgres
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("kind", KINDS)
@@ -76,6 +77,7 @@ async def test_under_a_serializable_database_on_postgres(database, migrated, kin
     await assert_each_message_withdraws_once(site, kind, form)
 
 
+@pytest.mark.sampled
 @pytest.mark.postgres
 @pytest.mark.parametrize(
     ("kind", "engine_options"),
@@ -96,6 +98,7 @@ def serializable_mysql(services_directory):
         yield server.facts
 
 
+@pytest.mark.sampled
 @pytest.mark.mysql
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("kind", ["raw", "async session", "session"])  # Django sets a level of its own
@@ -103,6 +106,7 @@ async def test_under_a_serializable_server_on_mysql(serializable_mysql, kind, fo
     await assert_each_message_withdraws_once(Site("mysql", serializable_mysql.create()), kind, form)
 
 
+@pytest.mark.long
 @pytest.mark.mysql
 @pytest.mark.parametrize("kind", KINDS)
 async def test_under_a_stated_level_on_mysql(mysql, kind):

@@ -51,6 +51,7 @@ async def test_a_handler_publishes_to_another_broker(site, block, caplog):
     assert site.waiting("kept") == [1, 2]
 
 
+@pytest.mark.sampled
 @on("postgres")
 @on_purpose
 @pytest.mark.parametrize("caller", ["request", "plain handler"])

@@ -83,6 +83,7 @@ IN_EACH_RUN = [
 ]
 
 
+@pytest.mark.long
 def test_no_other_module_opens_a_connection():
     opening = re.compile(
         r"(asyncpg|psycopg|pymysql)\.connect[(,]|asyncpg\.create_pool\(|_DRIVER_CLASS\(|_login\.connect\(\s*\*\*host_options"
@@ -110,6 +111,7 @@ async def purposes_on(server):
     return {name.removeprefix("streamfw ") for (name,) in rows}
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 async def test_all_sessions_leave_a_frozen_primary_together(monkeypatch):
     """No time limit ends during the test. The schedule is so quick that it always meets the frozen server."""
@@ -196,6 +198,7 @@ async def test_all_sessions_leave_a_frozen_primary_together(monkeypatch):
             await bookmark.close()
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 @pytest.mark.parametrize("way", ["direct", pytest.param("pooler", marks=pytest.mark.pgbouncer)])
 async def test_a_long_statement_of_ours_finishes_unless_its_server_is_replaced(way, monkeypatch):
@@ -281,6 +284,7 @@ async def execute(site, use, access, sql):
         await value_of(current_connection().execute(sql))
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize(
     ("site", "kind", "use"),
     [pytest.param(*way, marks=() if way in IN_EACH_RUN else pytest.mark.repetition) for way in OF_HANDLERS],

@@ -25,6 +25,7 @@ WAYS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "busy"])
 @pytest.mark.parametrize("way", WAYS)
 async def test_a_handler_leaves_a_frozen_primary_without_waiting_for_a_timeout(way, is_busy, monkeypatch):

@@ -76,6 +76,7 @@ async def check(site, way, kind, count):
     assert not wrong, f"{len(wrong)} of {count} with TEST_SEED={SEED}:\n" + "\n".join(sorted(wrong, key=len)[:3])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("site", "way", "kind"), SLICE, indirect=["site"])
 async def test_a_slice(site, way, kind):
     await check(site, way, kind, 12)

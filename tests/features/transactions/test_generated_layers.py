@@ -126,11 +126,13 @@ def endless_patience(monkeypatch):
     monkeypatch.setattr("streamfw.orm.joining.reservations.MAX_WAIT_SECONDS", 600.0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("site", "way", "kind"), CELLS[::3], indirect=["site"])
 async def test_a_slice(site, way, kind, caplog):
     await check(site, way, kind, 20, caplog)
 
 
+@pytest.mark.long
 @pytest.mark.repetition
 @pytest.mark.parametrize(("site", "way", "kind"), CELLS, indirect=["site"])
 async def test_two_thousand(site, way, kind, caplog):

@@ -66,19 +66,21 @@ async def check(site, kind, way, delays, count, own_sessions=False):
         assert joined.told == {}
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("site", "kind", "way", "delays"), CELLS[::7], indirect=["site"])
 async def test_a_slice(site, kind, way, delays):
     await check(site, kind, way, delays, 20)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("site", ["mysql"], indirect=True)
 async def test_a_retry_is_the_next_user_of_its_session(site):
     """With a session per worker, that happens only by chance."""
     await check(site, "async", "plain", False, 20, own_sessions=True)
 
 
+@pytest.mark.long
 @pytest.mark.repetition
 @pytest.mark.parametrize(("site", "kind", "way", "delays"), CELLS, indirect=["site"])
 async def test_every_cell(site, kind, way, delays):

@@ -32,6 +32,7 @@ async def outcome(site, handler, *components):
     return site.sales(), site.waiting("orders.dead")
 
 
+@pytest.mark.sampled
 @on("postgres", "mysql")
 @pytest.mark.parametrize("blocking", [True, False])
 @pytest.mark.parametrize("is_same", [True, False])
@@ -105,6 +106,7 @@ DJANGO_WAYS = {
 }
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize("way", DJANGO_WAYS)
 @pytest.mark.parametrize("is_own", [True, False])
@@ -128,6 +130,7 @@ async def test_the_other_methods_of_djangos_cursor(site, way, is_own, caplog):
         assert "BrokerRefused" in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("site", "lock"),
     [
@@ -149,6 +152,7 @@ async def test_a_lock_on_a_second_connection(site, lock, caplog):
     assert "on a second connection" in caplog.text
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize("way", ["execute", "arguments", "records", "def"])
 async def test_a_borrowed_pool_writes_only_outside_the_transaction(site, way, caplog):

@@ -107,6 +107,7 @@ async def published(site, way, handler, orm, numbers):
     return [message.value for message in tb.published("sold")]
 
 
+@pytest.mark.sampled
 @on_sqlite
 @pytest.mark.parametrize("repeats", [False, True])
 @pytest.mark.parametrize(("way", "kind"), WAYS)

@@ -30,6 +30,7 @@ WAYS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", level=["read committed", "repeatable read"])
 @pytest.mark.parametrize("level", ["read committed", "repeatable read", "serializable"])
 @pytest.mark.parametrize("way", WAYS)
@@ -61,6 +62,7 @@ async def test_handlers_on_postgres_have_the_brokers_level_or_else_the_databases
     assert set(seen) == {level}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("form", "pool_mode"),
     [("lease", "session"), ("advisory", "session"), ("rowlock", "session"), ("rowlock", "transaction")],
@@ -109,6 +111,7 @@ async def level_of_session(database, blocking, of_engine, of_listener):
 drivers = pytest.mark.parametrize("blocking", [False, True], ids=["asyncpg", "psycopg"])
 
 
+@pytest.mark.sampled
 @drivers
 @pytest.mark.parametrize(
     ("of_engine", "of_listener", "level"),
@@ -125,6 +128,7 @@ async def test_a_session_on_postgres_has_the_stricter_level(
     assert "isolation_level" not in caplog.text
 
 
+@pytest.mark.sampled
 @drivers
 @pytest.mark.parametrize("statement", ["select 1", "set transaction isolation level read committed"])
 async def test_a_listener_that_begins_below_the_stated_level_on_postgres_is_refused(
@@ -159,6 +163,7 @@ async def test_a_listener_that_begins_only_later_transactions_below_the_stated_l
     assert (site.sales(), site.waiting("orders")) == ([], [1])
 
 
+@pytest.mark.sampled
 @pytest.mark.mysql
 @pytest.mark.parametrize("kind", ["async", "def"])
 @pytest.mark.parametrize(("options", "visible"), [({}, 0), ({"isolation": "read_committed"}, 1)], ids=["", "stated"])

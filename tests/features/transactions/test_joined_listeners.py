@@ -226,6 +226,7 @@ async def test_a_new_dict_with_the_same_keys_replaces_no_events(site, blocking_m
     assert await delayed_sales(site, blocking_maker, handler) == told == [0, 1, 2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("site", "workers"), [("sqlite", 1), ("postgres", 6)], indirect=["site"])
 @pytest.mark.parametrize("collection", [list, set, dict])
 async def test_a_session_that_is_never_removed_tells_each_event_once(site, blocking_maker, collection, workers):

@@ -102,6 +102,7 @@ async def test_a_plugin_may_compare_the_connections_of_all_handlers(site, maker)
     assert await sales(site, maker, handler, [1, 2], workers=2, **ONCE) == [1, 2]
 
 
+@pytest.mark.sampled
 @on("sqlite")
 @pytest.mark.parametrize("sends", ["directly", "in a task"])
 @pytest.mark.parametrize("awaits_reader", [False, True])
@@ -157,6 +158,7 @@ async def test_a_task_waits_for_a_slow_query_of_another(site, maker, monkeypatch
     assert await sales(site, maker, handler, **ONCE) == [1]
 
 
+@pytest.mark.sampled
 @on()
 @pytest.mark.parametrize("blocking", [False, True])
 @pytest.mark.parametrize("end", [None, "commit", "rollback"])
@@ -179,6 +181,7 @@ async def test_a_listener_of_engine_connect_may_send_sql(site, blocking, end):
         assert await sales(site, maker, in_thread if blocking else in_loop) == [1]
 
 
+@pytest.mark.sampled
 @on("postgres", "mysql")
 @pytest.mark.parametrize("closes", [False, True])
 async def test_a_refusal_names_the_function_that_counts_as_a_write(site, maker, closes, caplog):

@@ -115,6 +115,7 @@ async def test_every_way_to_the_engine_joins(site, maker, caplog):
     assert current_connection() is None
 
 
+@pytest.mark.sampled
 @on()
 @pytest.mark.parametrize("place", ["def", "to_thread"])
 async def test_blocking_sessions_join(site, place):
@@ -164,6 +165,7 @@ async def test_concurrent_sessions_that_lock_a_row_lose_no_update(site, maker, m
     assert await sales(site, maker, handler) == [10]
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize(
     ("first", "second", "then", "starts_inside", "said"),
@@ -404,6 +406,7 @@ async def _write_during_a_stream(maker, own):
             await rows.close()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("site", "work", "said"),
     [
@@ -431,6 +434,7 @@ async def test_the_attempt_fails_although_the_handler_catches_everything(site, m
     assert said in await refusal(site, maker, handler, caplog)
 
 
+@pytest.mark.sampled
 @on("sqlite", "postgres")
 @pytest.mark.parametrize("commit", [None, SharedCommit(2, 600)], ids=["alone", "shared"])
 async def test_a_task_that_outlives_its_handler_is_refused(site, maker, commit):

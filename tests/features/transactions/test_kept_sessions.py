@@ -83,6 +83,7 @@ async def repeats(message, call_next):
     return await call_next(message)
 
 
+@pytest.mark.sampled
 @on()
 @pytest.mark.parametrize("closes", [False, True])
 @pytest.mark.parametrize("place", ["async", "def", "def in middleware", "to_thread"])
@@ -212,6 +213,7 @@ async def test_the_objects_of_a_dropped_session_can_join_another_in_the_same_mes
     assert site.sql("select balance from wallet where id = 1") == [(99,)]
 
 
+@pytest.mark.sampled
 @on()
 @pytest.mark.usefixtures("without_collector")
 @pytest.mark.parametrize("blocking", [False, True])
@@ -250,6 +252,7 @@ async def test_a_step_after_the_rollback_can_commit_what_the_attempt_has_added(s
     assert charges(site) == [1, 2, 3]
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize("first_use", ["add", "query", "commit"])
 async def test_the_next_message_of_a_thread_does_not_commit_the_row_of_a_failed_call(site, blocking_maker, first_use):
@@ -299,6 +302,7 @@ USES = {
 }
 
 
+@pytest.mark.sampled
 @on("sqlite")
 @pytest.mark.filterwarnings("ignore:This collection has been invalidated")
 @pytest.mark.parametrize("use", USES)
@@ -334,6 +338,7 @@ async def test_the_object_of_a_closed_session_can_be_cached(site, maker):
     assert charges(site) == [101, 102]
 
 
+@pytest.mark.sampled
 @on("sqlite")
 @pytest.mark.parametrize("is_dropped", [False, True])
 @pytest.mark.parametrize("change", ["add", "set", "delete", "set the same value"])
@@ -359,6 +364,7 @@ async def test_changes_that_are_never_committed_fail_the_attempt(site, blocking_
     assert (NOT_COMMITTED in caplog.text) == is_change
 
 
+@pytest.mark.sampled
 @on("sqlite")
 @pytest.mark.parametrize(
     ("middleware_does", "said"),

@@ -79,6 +79,7 @@ def cases(named, further):
     return pytest.mark.parametrize(("site", "table", "kind"), params, indirect=["site"])
 
 
+@pytest.mark.long
 @cases(
     ["mysql, standard, django", "postgres, own, session"],
     ["mysql, standard, raw", "mysql, own, async session", "postgres, own, raw", "postgres, standard, raw"],
@@ -92,6 +93,7 @@ async def test_an_ordered_handler_keeps_its_key_after_its_connection_is_cut(site
         await eventually(lambda: "taken over" in order.events or site.sales() == [1])
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize("has_outlasted_lease", [False, True])
 @cases(
     ["mysql, standard, async session", "postgres, own, raw"],
@@ -115,6 +117,7 @@ async def test_an_ordered_handler_is_cancelled_if_its_process_is_cut_off(site, t
     assert site.sales() == []
 
 
+@pytest.mark.repetition
 @cases(["mysql, standard, async session", "postgres, own, raw"], ["mysql, own, raw", "postgres, standard, raw"])
 async def test_a_handler_that_has_outlasted_its_lease_keeps_a_message_that_nobody_has_taken(
     site, table, kind, monkeypatch
@@ -131,6 +134,7 @@ async def test_a_handler_that_has_outlasted_its_lease_keeps_a_message_that_nobod
     assert order.events == ["begun", "begun"]
 
 
+@pytest.mark.long
 @cases(["mysql, standard, async session"], ["postgres, own, raw"])
 async def test_a_handler_that_has_outlasted_its_lease_is_cancelled_if_another_process_has_its_message(
     site, table, kind, monkeypatch

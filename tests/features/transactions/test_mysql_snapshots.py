@@ -29,6 +29,7 @@ async def deposit_and_read(site, db, kind):
     return await read_balance(db, kind)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_inbox", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_publish_fixes_no_snapshot(site, kind, has_inbox):
@@ -43,6 +44,7 @@ async def test_a_publish_fixes_no_snapshot(site, kind, has_inbox):
     assert (balances, site.waiting("sold")) == ([1, 2], [1, 2])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_jobs", [False, True])
 async def test_unique_keys_fix_no_snapshot_and_see_the_messages_of_their_transaction(site, has_jobs):
     results = []
@@ -67,6 +69,7 @@ async def test_unique_keys_fix_no_snapshot_and_see_the_messages_of_their_transac
     assert [int(bytes(body)) for (body,) in site.sql("select body from streamfw_message order by id")] == [1, 4, 5]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_the_claim_of_an_own_table_fixes_no_snapshot(site, form):
     site.sql("create table orders (id int primary key, body json, leased_until datetime(6))")
@@ -85,6 +88,7 @@ async def test_the_claim_of_an_own_table_fixes_no_snapshot(site, form):
     assert balances == [1, 2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", WITH_SNAPSHOTS)
 async def test_a_message_inherits_no_snapshot_from_a_shared_commit(site, kind):
     balances = []
@@ -97,6 +101,7 @@ async def test_a_message_inherits_no_snapshot_from_a_shared_commit(site, kind):
     assert balances == list(range(1, 9))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["async session", "session"])
 @pytest.mark.parametrize(
     ("engine_options", "expected"),

@@ -10,6 +10,7 @@ from tests.helpers import eventually
 from .test_one_owner import handled, on
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", fails=False)
 @pytest.mark.parametrize(
     ("site", "form"),
@@ -38,6 +39,7 @@ async def test_a_task_that_outlives_its_handler_cannot_write_into_the_next_trans
     assert all(isinstance(error, Exception) for error in errors)
 
 
+@pytest.mark.sampled
 @on("postgres", "mysql")
 @pytest.mark.parametrize("kind", ["raw", "async session"])
 async def test_the_first_publish_of_a_slow_handler_to_a_name_holds_up_no_other(site, kind):
@@ -73,6 +75,7 @@ async def test_nor_does_the_first_publish_in_a_transaction_of_the_caller(site):
     assert site.waiting("sold") == [1, 2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("site", ["mysql"], indirect=True)
 @pytest.mark.parametrize(("name", "row"), [("Cursor", (7,)), ("DictCursor", {"n": 7}), ("SSCursor", (7,))])
 async def test_a_cursor_that_the_handler_constructs_works_during_its_transaction(site, name, row):

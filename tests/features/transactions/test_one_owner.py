@@ -66,6 +66,7 @@ async def test_a_failed_call_is_undone_when_middleware_repeats_it(site, kind):
     assert not site.waiting("orders.dead")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("site", "how"), [("postgres", "copy"), ("postgres", "prepare"), ("mysql", "many")], indirect=["site"]
 )
@@ -93,6 +94,7 @@ async def test_a_failed_call_is_undone_however_it_has_written(site, how):
     assert site.sales() == [2]
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_a_script_that_commits_joins_the_transaction(site, form, caplog):
@@ -178,6 +180,7 @@ async def test_comments_and_strings_do_not_hide_a_savepoint(site):
     assert steps == ["kept"]
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize(("form", "kind"), [("lease", "raw"), ("rowlock", "raw"), ("lease", "async session")])
 async def test_our_statements_do_not_conflict_in_serializable_transactions(site, form, kind):
@@ -196,6 +199,7 @@ async def test_our_statements_do_not_conflict_in_serializable_transactions(site,
     assert sorted(calls) == site.sales() == site.waiting("sold")[1:] == [*range(1, 21)]
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize("kind", ["raw", "django"])
 async def test_a_serialization_failure_uses_no_attempt(site, kind):
@@ -241,6 +245,7 @@ async def test_a_handlers_own_timeout_is_its_failure(site):
     assert (calls, site.waiting("orders.dead")) == ([1], [])
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize("kind", ["raw", "session"])
 async def test_the_lock_timeout_of_a_shared_commit_does_not_count_for_a_handler(site, kind):
@@ -332,6 +337,7 @@ async def test_a_session_that_its_handler_closes_leaves_no_event_without_its_row
     assert site.sales() == site.waiting("sold") == [1]
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize(
     ("kind", "form", "commit"),
@@ -365,6 +371,7 @@ async def test_a_handler_on_another_broker_cannot_set_its_isolation_behind_the_m
     assert site.sales() == []
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize("kind", KINDS[:3])
 async def test_a_new_column_costs_no_attempt(site, kind):
@@ -415,6 +422,7 @@ async def test_every_mode_of_sqlite3_commits_and_rolls_back(site, kind, autocomm
     assert site.sales() == listened == [1, 3]
 
 
+@pytest.mark.slow
 @on("sqlite")
 async def test_busy_handlers_leave_gaps_for_other_writers(site):
     spans = []

@@ -49,6 +49,7 @@ def first_call_fails(numbers):
     return maybe_fail
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("failing", [{0}, {1, 2}], ids=str)
 @pytest.mark.parametrize("middleware", [[does_both], [gathers, again], [in_a_task_group, again]])
 async def test_each_part_has_its_effects_once(middleware, failing, tmp_path):

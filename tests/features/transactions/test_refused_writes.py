@@ -64,6 +64,7 @@ def django_write(alias, number):
         cursor.execute(f"insert into sale values ({number})")
 
 
+@pytest.mark.sampled
 @everywhere
 @pytest.mark.parametrize("kind", ["raw", "async session", "session", "django"])
 async def test_a_session_of_the_service_may_only_read(site, kind):
@@ -192,6 +193,7 @@ async def test_another_database_is_free(site, tmp_path):
     assert (other.sales(), other.waiting("sold"), site.waiting("orders.dead")) == ([1, 2], [1, 2], [])
 
 
+@pytest.mark.sampled
 @on("postgres", "mysql")
 @pytest.mark.parametrize("commit", [None, SharedCommit(10, within=60)])
 async def test_steps_and_tasks_that_outlive_their_handler_are_free(site, commit):
@@ -277,6 +279,7 @@ async def test_an_audit_row_of_django_survives_the_rollback(site):
     assert site.sales() == ([2, 22] if site.name == "sqlite" else [2, 11, 12, 22])
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize("way", ["kept connection", "async code"])
 async def test_django_cannot_commit_apart_on_the_connection_of_the_handler(site, way):

@@ -33,6 +33,7 @@ async def send_order(site):
         await sender.publish("orders", 1)
 
 
+@pytest.mark.sampled
 @on("postgres", "mysql")
 @pytest.mark.parametrize(("kind", "form"), WAYS)
 @pytest.mark.cases("repetition", kind=["async session"])
@@ -106,6 +107,7 @@ async def test_a_long_handler_goes_on_until_its_machine_vanishes(site, kind, for
     assert "has not renewed its lease for 4 s" in caplog.text
 
 
+@pytest.mark.sampled
 @on("mysql")
 @pytest.mark.parametrize("statement", [b"delete streamfw_message", b"set leased_until"], ids=["settlement", "renewal"])
 async def test_a_silent_transaction_of_ours_repeats_no_message(site, statement, caplog):
@@ -132,6 +134,7 @@ async def test_a_silent_transaction_of_ours_repeats_no_message(site, statement, 
     assert "in work has ended" not in caplog.text
 
 
+@pytest.mark.sampled
 @on("mysql")
 @pytest.mark.parametrize("lacking", ["right", "proof"])
 async def test_health_names_a_session_that_cannot_be_ended(site, mysql_server, monkeypatch, lacking):
@@ -234,6 +237,7 @@ async def test_an_unexpected_error_in_a_check_for_silence_fails_health(site, mon
     assert "checking a silent connection failed" in caplog.text
 
 
+@pytest.mark.sampled
 @on("postgres", "mysql")
 @pytest.mark.parametrize("in_group", [False, True])
 async def test_a_killed_session_uses_no_attempt(site, in_group):

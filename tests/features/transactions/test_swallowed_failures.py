@@ -68,6 +68,7 @@ class Transfers:
         assert (site.sales(), site.waiting("sold"), sorted(self.steps)) == ([10, 11, 50, 51], [1, 5], [1, 5])
 
 
+@pytest.mark.sampled
 @everywhere
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
@@ -80,6 +81,7 @@ async def test_half_a_transfer_is_rolled_back(site, kind, middleware, dead):
     assert sorted(transfers.calls) == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.sampled
 @everywhere
 @pytest.mark.parametrize(("layer", "dead"), [(swallows, [2, 3, 4]), (returns_ack, [])])
 async def test_in_a_shared_commit_with_an_inbox(site, layer, dead):
@@ -87,6 +89,7 @@ async def test_in_a_shared_commit_with_an_inbox(site, layer, dead):
     assert site.waiting("orders.dead") == dead
 
 
+@pytest.mark.sampled
 @everywhere
 @pytest.mark.parametrize("kind", KINDS)
 async def test_what_middleware_publishes_in_place_of_the_work_commits(site, kind):
@@ -115,6 +118,7 @@ async def acknowledges_parts(batch, call_next):
     return Ack()
 
 
+@pytest.mark.sampled
 @locally
 @pytest.mark.parametrize("failing", [1, 3])
 @pytest.mark.parametrize(
@@ -137,6 +141,7 @@ async def test_the_other_messages_of_a_batch_commit_once(site, middleware, optio
     assert (site.sales(), site.waiting("orders.dead")) == (sorted({1, 2, 3} - {failing}), [])
 
 
+@pytest.mark.sampled
 @locally
 @pytest.mark.parametrize(("result", "dead"), [(None, [1]), (Ack(), [])])
 async def test_a_call_that_middleware_cancels_is_rolled_back(site, result, dead):
@@ -159,6 +164,7 @@ async def test_a_call_that_middleware_cancels_is_rolled_back(site, result, dead)
     assert (site.sales(), site.waiting("orders.dead")) == ([], dead)
 
 
+@pytest.mark.sampled
 @locally
 @pytest.mark.parametrize(("result", "dead"), [(None, [2]), (Ack(), [])])
 async def test_a_component_that_fills_parameters_commits_no_failed_call(site, result, dead):

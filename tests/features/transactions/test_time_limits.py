@@ -57,6 +57,7 @@ def case(*values, quick=False):
     return pytest.param(*values, marks=() if quick else pytest.mark.repetition)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("site", ["postgres"], indirect=True)
 @pytest.mark.parametrize(
@@ -76,6 +77,7 @@ async def test_on_postgres(site, kind, in_store, limit):
     await assert_fails_twice(site, kind, in_store, f"{limit}=1 s", 1.3)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("site", ["postgres"], indirect=True)
 @pytest.mark.parametrize("kind", ["async session", "session"])
 async def test_a_shutdown_after_that_time_uses_no_attempt(site, kind):
@@ -124,6 +126,7 @@ def impatient(services_directory):
         yield server.facts, limit
 
 
+@pytest.mark.long
 @pytest.mark.mysql
 @pytest.mark.repetition
 @pytest.mark.parametrize("in_store", [False, True])

@@ -49,6 +49,7 @@ def engine_of(components):
     return getattr(engine, "sync_engine", engine)
 
 
+@pytest.mark.sampled
 @on("postgres", "mysql")
 @pytest.mark.parametrize("kind", [*KINDS[1:], "joined"])
 async def test_an_idle_connection_of_an_orm_is_half_open(site, kind):
@@ -63,6 +64,7 @@ async def test_an_idle_connection_of_an_orm_is_half_open(site, kind):
             await eventually(lambda: site.sales() == [1] and app.health().ok)
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize(
     ("site", "kind"),
     [("postgres", "pool"), *((name, kind) for name in ("postgres", "mysql") for kind in KINDS)],
@@ -140,6 +142,7 @@ async def test_the_health_check_of_djangos_pool_is_half_open(site):
             await asyncio.to_thread(connections[alias].close_pool)
 
 
+@pytest.mark.long
 @on("postgres")
 @pytest.mark.parametrize("kind", ["async session", pytest.param("session", marks=pytest.mark.repetition)])
 async def test_a_listener_is_ended_if_it_is_silent_and_not_if_it_is_long(site, kind):
@@ -165,6 +168,7 @@ async def test_a_listener_is_ended_if_it_is_silent_and_not_if_it_is_long(site, k
     assert answered == ["select pg_sleep(4.5)"]
 
 
+@pytest.mark.sampled
 @on("mysql")
 @pytest.mark.parametrize("kind", ["async session", "session"])
 async def test_a_connection_goes_silent_on_its_way_back_to_the_pool(site, kind):
@@ -202,6 +206,7 @@ async def test_a_hook_of_django_is_ended_if_it_is_silent_and_not_if_it_is_long(s
         await eventually(lambda: answered == [2])
 
 
+@pytest.mark.sampled
 @on("postgres", "mysql")
 @pytest.mark.parametrize("kind", ["session", "django"])
 @pytest.mark.cases("repetition", site="mysql")
@@ -258,6 +263,7 @@ async def test_the_wait_for_a_full_pool_is_as_long_as_the_engine_says(site, capl
     assert "ORM" not in caplog.text
 
 
+@pytest.mark.long
 @on("postgres")
 @pytest.mark.pgbouncer
 @pytest.mark.parametrize(
@@ -289,6 +295,7 @@ async def test_behind_a_pooler_a_silent_connection_is_ended_and_a_long_statement
     assert calls == [1, 1]
 
 
+@pytest.mark.long
 @on("postgres")
 @pytest.mark.parametrize("pooled", [False, pytest.param(True, marks=pytest.mark.pgbouncer)])
 async def test_under_another_role_a_vanished_session_is_left_and_a_long_statement_is_not(site, pooled):
@@ -317,6 +324,7 @@ async def test_under_another_role_a_vanished_session_is_left_and_a_long_statemen
     assert calls == [1, 1]
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize("fault", ["select 'silence'", "set default_transaction_read_only = on"])
 async def test_a_handler_that_has_borrowed_the_pool_gets_another_connection(site, fault):
@@ -334,6 +342,7 @@ async def test_a_handler_that_has_borrowed_the_pool_gets_another_connection(site
         await eventually(site.sales)
 
 
+@pytest.mark.sampled
 @on("postgres")
 @pytest.mark.parametrize(
     ("kind", "way"),

@@ -79,6 +79,7 @@ async def test_a_transactional_handler_requests_and_cancels(site):
     assert site.sql("select body from streamfw_message") == [b"1"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["keep", "replace"])
 async def test_concurrent_publishers_leave_one_message_per_key(site, mode):
     async with AsyncExitStack() as stack:
@@ -147,6 +148,7 @@ async def test_an_old_snapshot_hides_no_message(site):
         assert await waiting(app) == [0, 1]
 
 
+@pytest.mark.sampled
 @on_mysql
 @pytest.mark.parametrize("mode", ["keep", "replace"])
 async def test_a_late_success_leaves_a_row_that_was_requested_again(site, mode):

@@ -48,6 +48,7 @@ async def waiting(app, group=""):
     return [int(message.body) for message in await Administration.of(app.connection()).peek(Subscription("q", group))]
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", broker="postgres", mode="reject")
 @pytest.mark.parametrize(("mode", "left"), [("keep", [1]), ("reject", [1]), ("replace", [3])])
 async def test_a_group_that_is_behind_hides_nothing_from_another(broker, mode, left):
@@ -198,6 +199,7 @@ async def test_a_late_success_leaves_a_row_that_was_requested_again(on_postgres,
         assert len(await waiting(app, "g")) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 @pytest.mark.parametrize("mode", ["keep", "replace"])

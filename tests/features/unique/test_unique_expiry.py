@@ -100,6 +100,7 @@ ways = pytest.mark.parametrize("in_transaction", [False, True])
 kinds = pytest.mark.parametrize("options", [{}, {"if_waiting": "reject"}, {"window": HOUR}], ids=str)
 
 
+@pytest.mark.sampled
 @ways
 @kinds
 async def test_an_expired_message_keeps_no_new_one_out(url, in_transaction, options):
@@ -111,6 +112,7 @@ async def test_an_expired_message_keeps_no_new_one_out(url, in_transaction, opti
         assert await shop.handled() == ["new"]
 
 
+@pytest.mark.sampled
 @ways
 @kinds
 async def test_a_publish_that_gives_way_revives_no_body_beyond_max_age(url, in_transaction, options):

@@ -66,7 +66,6 @@ def test_every_value(services_directory, tmp_path):
     """A part of the next test's cases. It leaves out those that need a RabbitMQ node of their own."""
     cases = each_value([case for case in pairwise() if not needs_impatient_rabbit(case)])
     assert {case.source for case in cases} == set(AXES["source"])
-    cases += [case for case in map(Case.parse, ONCE_BROKEN) if not needs_impatient_rabbit(case)]
     assert_all_pass(cases, services_directory, tmp_path, processes=1)
 
 
@@ -79,6 +78,7 @@ def test_every_pair_of_values(services_directory, tmp_path):
     assert_all_pass([*cases, *map(Case.parse, ONCE_BROKEN)], services_directory, tmp_path, processes=2)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("pattern", "reason"), REFUSED)
 def test_build_refuses_with_the_listed_reason(pattern, reason):

@@ -250,6 +250,7 @@ LEDGERS = [  # the rule that breaks (0: none; or the end of an app), the case, t
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("rule", "line", "entries"), LEDGERS)
 def test_a_ledger_breaks_its_rule(rule, line, entries, tmp_path):
     with closing(Ledger(tmp_path / "ledger")) as ledger:

@@ -20,6 +20,7 @@ IN_DATABASES = [
 TRACKABLE = [name for name in CELLS if not name.startswith(("postgres_wal", "stored_"))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [False, True], ids=["single", "batch"])
 @cells("sqlite_lease-none sqlite_own-key postgres_rowlock-none", among=IN_DATABASES)
 async def test_each_publish_through_an_outbox_takes_effect_once(cell, batch):
@@ -53,6 +54,7 @@ async def test_each_publish_through_an_outbox_takes_effect_once(cell, batch):
     assert sorted(shop.got) == [1, 2, 3]
 
 
+@pytest.mark.slow
 @cells("sqlite_lease-key redis-none rabbit_quorum-key", among=TRACKABLE)
 async def test_a_copy_of_a_finished_tracked_message_does_not_run(cell):
     shop, tracked = Shop(cell), Tracked("own", [cell.site.name], again=1)

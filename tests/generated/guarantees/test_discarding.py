@@ -42,6 +42,7 @@ async def states(operator, ids):
     return [(await operator.jobs.get(id)).state for id in ids]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @cells(
     "memory-key sqlite_lease-key sqlite_own-none postgres_lease-key postgres_own_lease-none shared_log-none "

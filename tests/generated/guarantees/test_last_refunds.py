@@ -53,6 +53,7 @@ async def fail_during_the_drain(cell, refund, is_template, drain_timeout=PATIENC
     return len(await (await Administration.of(cell.client.connection()).dead_letters(f"{name}.dead")).list())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_template", [True, False])
 @cells(f"memory-none {SERVERS}", among=PLAIN)
 async def test_the_last_message_is_refunded(cell, is_template, caplog):

@@ -84,6 +84,7 @@ def shop(cell_name, site, monkeypatch, caplog):
     return Shop(cell_name, site, monkeypatch, caplog)
 
 
+@pytest.mark.slow
 @cells("sqlite_lease-none redis-none", among=[f"{form}-none" for form in _FORMS])
 async def test_the_backlog_of_a_renamed_app_is_named_and_taken_over(shop):
     begun, has_commands = asyncio.Event(), shop.form.server != "memory"

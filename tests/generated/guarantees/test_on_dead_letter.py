@@ -2,6 +2,8 @@
 
 from typing import Annotated, Any
 
+import pytest
+
 from streamfw import App, DeadLetter, Header, Message, Reject, Router, UnitConnection
 from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.unit_of_work import after_commit
@@ -73,6 +75,7 @@ class Billing:
         return await self.cell.letters()
 
 
+@pytest.mark.sampled
 @cells(f"{EACH_BROKER} sqlite_own-none postgres_wal-none shared_log-key rabbit_stream-none")
 async def test_the_handler_runs_once_and_each_letter_is_listed(cell):
     billing = Billing(cell)
@@ -118,6 +121,7 @@ async def test_the_letter_of_another_group_is_left_alone(cell):
     assert set(billing.calls) == {items[1]}
 
 
+@pytest.mark.sampled
 @cells(f"{EACH_BROKER} rabbit_classic-none")
 async def test_a_deployed_subscriber_gains_and_loses_the_option(cell):
     billing, items = Billing(cell), cell.items(3)
@@ -129,6 +133,7 @@ async def test_a_deployed_subscriber_gains_and_loses_the_option(cell):
     assert (await cell.letters()).keys() == set(items)
 
 
+@pytest.mark.sampled
 @cells(f"{EACH_BROKER} rabbit_classic-none postgres_rowlock-none postgres_wal-none shared_log-key rabbit_stream-none")
 async def test_a_timeout_behind_the_commit_brings_no_refund(cell, monkeypatch):
     transact = TransactionLayer._run_in_transaction

@@ -37,6 +37,7 @@ async def test_a_limit_holds_over_all_processes(cell):
     assert max(accumulate(1 if entry.kind == "begin" else -1 for entry in steps)) <= 2
 
 
+@pytest.mark.slow
 @cells("memory-key", needs="limit")
 async def test_a_rate_outlasts_a_restart(cell):
     store = BESIDE if cell.form.startswith(("kafka", "rabbit")) else None

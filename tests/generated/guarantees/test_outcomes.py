@@ -110,6 +110,7 @@ async def test_a_transactional_batch_commits_without_the_messages_that_left_it(c
     assert [len(cell.begins(item)) for item in (*stale, *good)] == [0, 0, 1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [Drop, KeyError])
 @cells("sqlite_lease-none sqlite_lease-key mysql_rowlock-none", among=PUBLISHED_WITH_TRANSACTIONS)
 async def test_discarding_a_part_of_a_transactional_batch_discards_no_other_message(cell, error):

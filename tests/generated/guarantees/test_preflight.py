@@ -177,6 +177,8 @@ def without_similar_names(text):
     return re.sub(r"; near it: '[^']*'(, '[^']*')*", "", text)
 
 
+@pytest.mark.sampled
+@pytest.mark.slow
 @cells(_CELLS, among=_CELLS.split())
 async def test_the_check_changes_nothing_and_agrees_with_the_start(shop):
     assert await shop.check(shop.app(shop.source)) == (0, "")  # the start creates what is missing
@@ -236,6 +238,7 @@ async def test_a_store_needs_its_migrations(shop, auto_migrate):
     assert await refusal_of_start(app()) in errors
 
 
+@pytest.mark.sampled
 @cells("postgres_lease-none mysql_lease-none", among=["postgres_lease-none", "mysql_lease-none"])
 @pytest.mark.parametrize("lack", ["the last migration", "a whole feature"])
 async def test_a_missing_migration_is_refused_although_the_app_does_not_use_it(shop, lack):

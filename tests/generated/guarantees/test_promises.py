@@ -62,12 +62,18 @@ _NEEDS = {
     "test_the_age_of_a_requeued_letter_starts_again": "max_age",
 }
 _SLOW = {  # each waits for several leases or restarts
+    "test_a_crash_counts_as_an_attempt",
     "test_a_killer_ends_without_attempts",
+    "test_a_killer_takes_no_other_with_it",
     "test_a_live_process_keeps_its_messages",
     "test_a_process_keeps_a_message_that_it_has_taken_over",
     "test_a_retry_waits_through_many_restarts",
+    "test_a_running_process_takes_over_from_a_dead_one",
     "test_many_killers",
+    "test_many_retries_outlast_their_process",
+    "test_no_attempt_begins_after_the_deadline",
     "test_the_age_of_a_requeued_letter_starts_again",
+    "test_the_count_outlasts_its_process",
     "test_the_first_crash_counts_and_so_does_the_next",
 }
 _MORTAL = [name for name in PROMISING if not name.startswith("memory")]

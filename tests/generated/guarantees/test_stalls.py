@@ -88,6 +88,7 @@ async def test_a_paused_queue_is_no_stall(cell):
     await assert_no_stall(cell)
 
 
+@pytest.mark.slow
 @cells("memory-none")
 async def test_a_running_attempt_is_named_with_the_last_error(cell):
     await cell.start(attempts=5)

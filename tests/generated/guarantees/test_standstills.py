@@ -40,6 +40,7 @@ def state_of(app):
     return app.snapshot().subscribers[0].diagnosis
 
 
+@pytest.mark.slow
 @cells("memory-none sqlite_lease-key", among=[f"{form}-{order}" for form in _BROKERS for order in ("none", "key")])
 @pytest.mark.parametrize("pause", [0.05, 600])
 async def test_handlers_that_cannot_publish_are_blocked(make, site, pause, monkeypatch):
@@ -200,6 +201,7 @@ async def test_a_message_without_its_codec_keeps_no_others_out(make, site, trans
     assert "no handler could begin" not in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @cells("sqlite_lease-key postgres_lease-none postgres_lease-key", among=_QUEUES)
 @pytest.mark.parametrize("is_alone", [False, True])

@@ -134,6 +134,7 @@ async def assert_noticed(app, task, caplog):
     await eventually(lambda: app.health().ok or app.health().error, message=f"{name}: it recovers, or the app fails")
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @cells(EACH_BROKER)
 async def test_an_unexpected_error_in_each_task_is_logged_shown_and_overcome(cell, caplog, monkeypatch):
@@ -175,6 +176,7 @@ def threads():
     return {thread for thread in threading.enumerate() if not thread.name.startswith("asyncio_")}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ending", ["stop", pytest.param("pause", marks=pytest.mark.slow), "failure"])
 @cells(EACH_BROKER)
 async def test_no_task_thread_or_connection_is_left_after_a_stop(cell, ending):

@@ -85,6 +85,7 @@ class Shop:
         return self.app.health().states[f"Shop.ship({self.name(tenant)!r})"]
 
 
+@pytest.mark.slow
 @cells(f"memory-key postgres_rowlock-none {SERVERS}", among=PLAIN)
 async def test_each_effect_happens_once_and_in_order_while_a_tenant_comes_and_goes(cell):
     shop = Shop(cell)
@@ -245,6 +246,7 @@ async def test_a_pattern_of_the_same_app_takes_no_message_from_a_template(cell):
             await eventually(lambda: sorted(shop.effects["acme"]) == list(range(4)))
 
 
+@pytest.mark.slow
 @cells(f"memory-key {SERVERS}", among=PLAIN)
 async def test_a_subscription_that_has_left_keeps_no_task_connection_or_object(cell):
     shop = Shop(cell)

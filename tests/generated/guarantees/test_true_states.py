@@ -94,6 +94,7 @@ def gauge(app, name):
     return next((one.value for one in of_shop if one.name == f"streamfw_{name}"), None)
 
 
+@pytest.mark.slow
 @cells("sqlite_lease-none", among=[f"{form}-none" for form in _LISTING])
 async def test_the_queue_of_a_renamed_subscriber_is_named(shop):
     def renamed():
@@ -146,6 +147,7 @@ async def test_the_broker_alone_shows_the_messages_behind_a_retry(shop):
         await visitor.sees("/", "is held by a key", "Waiting 39 ")
 
 
+@pytest.mark.slow
 @cells("sqlite_lease-none", among=_DELAYING)
 async def test_a_delay_is_no_age_in_the_prefetch(shop):
     async def slow(order):
@@ -257,6 +259,7 @@ async def test_a_paused_group_ends_its_handlers_and_shows_its_backlog(shop, monk
         await eventually(lambda: begun == [0, 1, 2])
 
 
+@pytest.mark.slow
 @cells("sqlite_lease-none", among=_RELEASING)
 async def test_a_pause_frees_the_fetched_messages_beside_a_long_handler(shop, monkeypatch):
     monkeypatch.setattr(pausing, "PAUSE_POLL_SECONDS", 0.02)

@@ -55,6 +55,7 @@ async def run(site, programs, kind, way="plain", workers=1):
     return [programs[n // PAYMENTS] for n in dead]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("way", ["plain", "repeated", "shared"])
@@ -67,6 +68,7 @@ async def test_a_message_is_right_or_stores_nothing(site, kind, way, seed):
     assert [program for program in refused if program.follows_the_manual] == []
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("kind", KINDS)
@@ -75,6 +77,7 @@ async def test_six_workers_store_no_wrong_result(site, kind, seed):
     await run(site, [generated(f"{seed} {kind}", number) for number in range(80)], kind, workers=6)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("kind", KINDS)

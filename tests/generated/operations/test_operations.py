@@ -42,6 +42,7 @@ def seeded_cases():
         yield pytest.param(cell, PER_SEED, number, id=f"{cell}-seed{number:03}", marks=marks)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("cell_name", "count", "number"), list(seeded_cases()))
 def test_every_answer_and_view_agrees_with_the_model(new_history, count, number):

@@ -60,6 +60,8 @@ def _not_for_letters(layer):
     return unless_letter
 
 
+@pytest.mark.cases("repetition", where=["mysql", "rabbit", "nats"])  # the next test has these
+@pytest.mark.slow
 @pytest.mark.parametrize(("turn", "where"), list(enumerate((LOCAL + SERVERS) * ROUNDS)))
 async def test_generated_programs(place, turn, monkeypatch):
     work_off, services = running._work_off, []
@@ -85,6 +87,7 @@ async def test_generated_programs(place, turn, monkeypatch):
     assert any(service.refunds for service in services)
 
 
+@pytest.mark.cases("repetition", where=["kafka", "redis"])  # the test above has these
 @pytest.mark.slow
 @pytest.mark.parametrize(("turn", "where"), list(enumerate((LOCAL + SERVERS) * ROUNDS)))
 async def test_a_committed_message_has_no_refund(place, turn, monkeypatch):

@@ -46,12 +46,14 @@ def place(where, request, tmp_path, migrated):
     return Place(file, server.url + options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("where", "first"), [(where, index * _SEEDS_PER_CASE) for index, where in enumerate(_CASES)])
 async def test_generated_programs(place, first):
     for seed in range(first, first + _SEEDS_PER_CASE):
         await check(generate(seed), place)
 
 
+@pytest.mark.cases("slow", where=["sqlite", "testapp"])
 @pytest.mark.parametrize("where", LOCAL)
 @pytest.mark.parametrize("sample", SAMPLES)
 async def test_samples(place, sample):

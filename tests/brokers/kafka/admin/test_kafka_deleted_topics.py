@@ -48,6 +48,7 @@ def see_only(monkeypatch: pytest.MonkeyPatch, cluster: Cluster, topics: list[str
     monkeypatch.setattr(cluster, "group_names", group_names)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("step", "has_group"),
     [

@@ -147,6 +147,7 @@ async def values(guarded: Guarded, name: str) -> list[bytes]:
     return [record.value for record in await read(guarded.kafka, name)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("may_list", [False, True])
 async def test_the_letters_of_a_compacted_topic_stay(guarded: Guarded, root, user: User, may_list: bool) -> None:
     name, _, _ = await prices(guarded, root, user, "compact")
@@ -259,6 +260,7 @@ async def test_forgetting_one_topic_keeps_the_positions_in_hidden_ones(guarded: 
     assert await root.cluster.committed_offsets(ours) == {secret: 0}
 
 
+@pytest.mark.long
 async def test_a_subscriber_needs_only_the_rights_of_the_manual(guarded: Guarded, root, user: User, caplog) -> None:
     name, ours, _ = await prices(guarded, root, user)
     retry = await guarded.kafka.create_topic(f"{name}.{ours}.retry", 1)

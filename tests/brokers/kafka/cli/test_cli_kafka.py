@@ -164,6 +164,7 @@ async def test_seek_refuses_a_group_that_runs(kafka: Kafka, run: Run) -> None:
         assert await committed(kafka, name, group) == {0: 0, 1: 0}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("to", "said"),
     [

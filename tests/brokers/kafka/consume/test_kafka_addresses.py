@@ -121,6 +121,7 @@ async def test_a_client_does_not_rely_on_the_metadata_of_one_node(kafka, new_pro
     assert all(node.sent for node in nodes)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("former_is", ["refusing", pytest.param("silent", marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", ["member", "fixed partitions", "transactional"])
 async def test_a_subscriber_follows_nodes_that_change_their_addresses(kafka, new_proxy, advertise, kind, former_is):

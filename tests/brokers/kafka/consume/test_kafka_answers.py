@@ -79,6 +79,7 @@ async def consumer_of(kafka, group):
             yield consumer
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("code", "options"),
     [(LOADING, {"partitions": [0]}), (NOT_COORDINATOR, {}), (NOT_AVAILABLE, {"start": "latest"})],

@@ -62,6 +62,7 @@ async def text_of(kafka, name):
         return (await it.cluster.committed_with_text(name))[TopicPartition(name, 0)][1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("form", "count", "deadly", "deliveries"),
     [
@@ -92,6 +93,7 @@ async def test_a_deadly_record_gives_one_dead_letter(kafka, form, count, deadly,
         assert sorted(copies + deadly) == list(range(count))
 
 
+@pytest.mark.long
 @pytest.mark.repetition
 async def test_it_ends_in_a_large_backlog(kafka):
     count = 40_000
@@ -111,6 +113,7 @@ def clock(monkeypatch):
     return fake
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["plain", "transactional", "retry topic"])
 async def test_attempts_and_pauses_continue_after_a_restart_which_is_no_crash(kafka, clock, form):
     name, attempts = await filled(kafka, 1, 1), []
@@ -177,6 +180,7 @@ async def test_a_pause_outlasts_a_crash_and_holds_only_its_key(kafka):
     assert notes.by_offset[0][:2] == (1, 0) and notes.delay_left(0) > 400
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("window", [None, 300])
 async def test_a_waiting_key_is_passed_or_named(kafka, window):
     name, seen = await topic(kafka, 1), []
@@ -197,6 +201,7 @@ async def test_a_waiting_key_is_passed_or_named(kafka, window):
             assert not pumps_of(app)[0].health().ok and "open_limit" in pumps_of(app)[0].health().detail
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_care_is_limited_and_passes_messages_that_wait(kafka, monkeypatch, ordered_by):
     monkeypatch.setattr(crash_recovery, "MAX_CAREFUL_COMMITS", 20)
@@ -220,6 +225,7 @@ async def test_care_is_limited_and_passes_messages_that_wait(kafka, monkeypatch,
     assert seen == list(range(2000))
 
 
+@pytest.mark.long
 async def test_a_release_takes_over_and_hands_back(kafka, release):
     name, seen = await filled(kafka, 10, 1), []
 
@@ -255,6 +261,7 @@ def test_other_texts_tell_of_no_crash(text):
     assert not notes.is_careful and not notes.by_offset
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("count", "jitter", "late"), [(1, 0, 0.2), (10_000, 0, 0.2), (1000, 300, 76)])
 def test_many_pauses_fit_and_none_ends_early(count, jitter, late):
     rng, notes = random.Random(1), AttemptNotes("", 0, "")

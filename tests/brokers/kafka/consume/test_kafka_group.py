@@ -164,6 +164,7 @@ async def test_stopping_while_partitions_move_blocks_nobody(kafka: Kafka) -> Non
     assert await committed(kafka, name, group) == dict.fromkeys(range(4), 5)
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", away="killed")  # another form of the same
 @pytest.mark.parametrize("away", ["frozen", "killed"])
 async def test_closing_is_bounded_while_the_server_is_away(own_kafka: OwnKafka, away: str) -> None:

@@ -143,6 +143,7 @@ async def test_an_idle_source_is_healthy_and_asks_nothing(kafka: Kafka, monkeypa
         assert asked == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ends", ["open", "aborted"])
 async def test_a_transaction_at_the_end_is_no_lag(kafka: Kafka, ends: str) -> None:
     """Its records are not to be read (yet): the end is before them, or the position gets past them."""
@@ -298,6 +299,7 @@ def never_join(one: Running) -> None:
     one.coordinator.request_rejoin()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("impatient")
 async def test_a_rebalance_is_no_trouble_until_it_takes_too_long(kafka: Kafka) -> None:
     name = await filled(kafka, 4)
@@ -574,6 +576,7 @@ async def test_a_topic_that_was_deleted(kafka: Kafka) -> None:
         await one.unhealthy(f"there is no partition {name}-0")
 
 
+@pytest.mark.long
 async def test_a_server_that_stands_still_and_goes_on(own_kafka: OwnKafka, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "QUERY_TIMEOUT", 0.5)
     monkeypatch.setattr(watch, "QUERY_INTERVAL", 0.4)

@@ -29,6 +29,7 @@ async def with_librdkafka(kafka, name, group, seen, stop):
     await asyncio.to_thread(consumer.close)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("other", "assignor"), [(with_aiokafka, "roundrobin"), (with_librdkafka, "range")])
 async def test_a_rolling_move_and_back(kafka, other, assignor):
     name, group, ours, theirs, stop = await filled(kafka, 20, 4), new_name(), [], [], asyncio.Event()

@@ -66,6 +66,7 @@ async def test_a_widened_pattern_replays_no_history(tenants, caplog):
     assert f"'{tenants.name}.c'" in warning and "the pattern has changed" in warning
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("cause", ["dated before", "forgotten", "no earlier pattern"])
 async def test_in_doubt_the_topic_and_the_cause_are_named(kafka, tenants, caplog, cause):
     await tenants.deploy(".+")

@@ -168,6 +168,7 @@ FEW += [("java", False, 3), ("java-transactional", False, 2)]
 FORMS = ("group", "unfinished", "partitions", "latest", "retry", "transactional", "shared")
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 @pytest.mark.parametrize(
     "kinds",
@@ -266,6 +267,7 @@ async def test_markers_that_the_cleaner_has_emptied_stop_no_reader(kafka, store)
     assert list((await read_by_all(kafka, store, name, 3)).values()) == [[1, 2, 3]] * 3
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 async def test_records_of_old_formats_are_read(own_kafka, store, caplog):
     kafka, data = own_kafka.facts, b""
@@ -283,6 +285,7 @@ async def test_records_of_old_formats_are_read(own_kafka, store, caplog):
     assert "cannot be read" not in caplog.text
 
 
+@pytest.mark.long
 async def test_a_server_with_1024_bytes_keeps_attempts_and_finished_offsets(services_directory):
     draw = random.Random(1)
     waiting = {0, *draw.sample(range(9000), 3000)}

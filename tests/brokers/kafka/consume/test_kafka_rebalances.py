@@ -85,6 +85,7 @@ async def test_a_handler_that_seeks_does_not_wait_for_itself(kafka):
         await eventually(moved.is_set)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ordered_by", ["partition", None])
 async def test_a_rebalance_does_not_wait_for_a_reply_from_its_own_group(kafka, caplog, ordered_by):
     """Twice, because a handler that was cancelled once usually gets more time."""
@@ -117,6 +118,7 @@ async def test_a_rebalance_does_not_wait_for_a_reply_from_its_own_group(kafka, c
     assert "raise it" not in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "responder",
     [{}, {"dead_letter": None}, {"group": new_name("other")}],

@@ -122,6 +122,7 @@ async def only_the_failed(batch, call_next):
         return await call_next(batch.without(range(1, len(batch.messages))))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("middleware", [again, in_parts, only_the_failed])
 async def test_each_message_of_a_batch_publishes_once(shop, middleware):
     async def handle(numbers: list[int]) -> None:

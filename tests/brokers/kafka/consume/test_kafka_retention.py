@@ -87,6 +87,7 @@ def expiring_kafka(services_directory: Path) -> Iterator[Kafka]:
         yield server.facts
 
 
+@pytest.mark.long
 async def test_dead_letters_inherit_no_limit_of_the_server(expiring_kafka: Kafka) -> None:
     kafka = expiring_kafka
 
@@ -154,6 +155,7 @@ async def test_a_retry_whose_record_is_deleted_becomes_a_dead_letter(kafka: Kafk
     assert await committed(kafka, waits_in, group) == {0: 1}
 
 
+@pytest.mark.sampled
 @pytest.mark.postgres
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_one_process_of_a_shared_group_saves_a_deleted_retry(kafka: Kafka, database, ordered_by) -> None:

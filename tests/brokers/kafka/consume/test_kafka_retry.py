@@ -379,6 +379,7 @@ async def test_retry_headers_on_the_topic_itself_mean_nothing(kafka: Kafka) -> N
     assert seen.messages[0].headers.pairs == (*told,)  # they are the sender's own
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("strange", [b"", b"-1", b"x", b"\xff", b"9" * 40, None])
 async def test_strange_records_on_the_retry_topic_are_due_and_first(kafka: Kafka, strange: bytes | None) -> None:
     name, seen = await topic(kafka, 1), Seen()
@@ -426,6 +427,7 @@ async def test_a_retry_that_cannot_be_published_keeps_the_original(kafka: Kafka)
     assert [(m.body, a) for m, a in zip(seen.messages, seen.attempts, strict=True) if m.body == b"1"][-1] == (b"1", 2)
 
 
+@pytest.mark.long
 async def test_a_retry_while_the_server_is_away_is_kept(own_kafka: OwnKafka) -> None:
     """It comes again when the server does, by the retry topic or as it was: nothing of the group is settled before."""
     kafka = own_kafka.facts

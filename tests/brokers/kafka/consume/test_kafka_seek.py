@@ -133,6 +133,7 @@ async def test_offsets_that_are_not_there_become_the_nearest(kafka: Kafka, caplo
     assert "ends at 5" in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("to", ["erliest", datetime(2026, 1, 1), {0: -1}, {"0": 1}, 7, None])
 async def test_what_is_no_position_is_refused(kafka: Kafka, to: Any) -> None:
     name = await filled(kafka, 10)

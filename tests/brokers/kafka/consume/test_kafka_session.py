@@ -11,6 +11,7 @@ from tests.brokers.kafka.kafka_apps import QUICK, app_of, fill, filled, numbers,
 from tests.helpers import eventually, pumps_of
 
 
+@pytest.mark.long
 @pytest.mark.repetition
 @pytest.mark.parametrize("replaced", [True, False])
 async def test_a_member_ends_its_handlers_before_its_session(own_kafka, replaced):

@@ -11,6 +11,7 @@ from tests.brokers.kafka.kafka_kit import desk
 from tests.helpers import eventually
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("partitions", [None, [0]], ids=["group", "without heartbeats"])
 async def test_silent_connections_are_replaced(kafka, partitions):
     name, seen = await filled(kafka, 1, 1), []

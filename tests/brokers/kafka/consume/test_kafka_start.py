@@ -181,6 +181,7 @@ async def known(kafka: Kafka, name: str, group: str) -> bool:
 # ------------------------------------------------------------------ what is committed counts more
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "start",
     ["earliest", "latest", datetime(2000, 1, 1, tzinfo=UTC), {0: 0, 1: 0}],

@@ -77,6 +77,7 @@ async def test_a_pattern_finds_the_topic_that_came_during_a_restart(kafka: Kafka
         await eventually(lambda: held(one) == [*partitions(name, 1), *partitions(f"{name}-new", 1)])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("who", ["follower", None])
 async def test_a_follower_acts_for_a_restarted_leader_of_another_topic(kafka: Kafka, who: str | None) -> None:
     theirs, ours, group = await topic(kafka, 1), await topic(kafka, 1), new_name("group")

@@ -182,6 +182,7 @@ async def test_a_transaction_commits_no_offset_behind_an_open_message(
     await eventually(is_committed)
 
 
+@pytest.mark.long
 async def test_a_producer_that_was_fenced_repeats_nothing_that_is_seen(kafka: Kafka) -> None:
     """Somebody starts a producer with our transactional ids, as a new owner of the partitions would."""
     orders, receipts = new_name("orders"), new_name("receipts")
@@ -317,6 +318,7 @@ async def test_who_publishes_after_the_end_is_refused(kafka: Kafka) -> None:
     assert await seen(kafka, receipts) == []
 
 
+@pytest.mark.long
 async def test_two_members_hand_partitions_over_between_transactions(kafka: Kafka) -> None:
     orders, receipts = new_name("orders"), new_name("receipts")
     await kafka.create_topic(orders, partitions=2)
@@ -540,6 +542,7 @@ async def test_a_batch_commits_behind_a_message_that_cannot_be_decoded(kafka, ru
     assert sorted(record.value for record in await read(kafka, f"{orders}.dead")) == [b"{", b"{{", b"{{{"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("took_effect", "calls"), [(True, [0, 1]), (False, [0, 0, 1])])
 async def test_a_commit_without_an_answer_is_repeated_only_if_it_had_no_effect(
     kafka: Kafka, monkeypatch: pytest.MonkeyPatch, took_effect: bool, calls: list[int]

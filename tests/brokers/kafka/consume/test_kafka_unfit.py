@@ -71,6 +71,7 @@ async def test_what_does_not_fit_into_the_retry_topic_waits_in_the_process(kafka
     assert {len(record.value) for record in await read(kafka, retries)} == {100}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("body", "options"),
     [(bytes(5_000_000), {}), (NOISE * 50, {}), (NOISE * 50, {"max_request": 500_000})],

@@ -61,6 +61,7 @@ def as_list(tp: TopicPartition, records: Any) -> list[Any]:
     return list(records)
 
 
+@pytest.mark.long
 @given(
     steps=st.lists(
         st.tuples(

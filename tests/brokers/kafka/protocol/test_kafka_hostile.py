@@ -87,6 +87,7 @@ async def test_letters_beyond_our_own_limits_are_put_back_and_make_room_for_othe
 # -- groups of others
 
 
+@pytest.mark.long
 def test_a_group_of_the_new_protocol_is_shown_and_moved_like_others(kafka: Kafka, run: Run) -> None:
     """aiokafka cannot ask who its members are; the old request calls such a group dead."""
     group = new_name("group")
@@ -139,6 +140,7 @@ async def test_a_codec_that_is_not_installed_is_told_as_that(
         await eventually(lambda: handled)
 
 
+@pytest.mark.long
 async def test_a_damaged_record_stops_its_partition_alone_and_a_seek_steps_over_it(
     own_kafka: OwnKafka, caplog: pytest.LogCaptureFixture
 ) -> None:

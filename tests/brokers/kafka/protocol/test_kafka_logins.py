@@ -127,6 +127,7 @@ async def test_an_outage_of_a_publish_in_a_transaction_uses_no_attempt(kafka, mo
     assert attempts == [0, 0] and await read(kafka, f"{name}.dead") == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_an_app_waits_for_the_new_password(kafka, tmp_path, transactional):
     name, out, user, file = await filled(kafka, 1), await topic(kafka), new_name("user"), tmp_path / "password"

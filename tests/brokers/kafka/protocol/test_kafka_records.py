@@ -225,6 +225,7 @@ async def test_a_tombstone_is_itself_in_a_message_and_no_bytes_to_who_takes_byte
     assert [message.body is TOMBSTONE for message in await handled(kafka, name, 2)] == [True, False]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("batch", [None, Batch(5)], ids=["one by one", "batches"])
 @pytest.mark.parametrize("key", [b"k", None])
 async def test_a_tombstone_for_who_takes_no_none_is_a_dead_letter_that_says_so(
@@ -317,6 +318,7 @@ async def test_a_batch_that_is_broken_loses_nothing_of_others(kafka: Kafka) -> N
 # ------------------------------------------------------------------ compression
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
 @pytest.mark.parametrize("by", ["aiokafka", "java"])
 async def test_compressed_records(kafka: Kafka, codec: str, by: str) -> None:

@@ -79,6 +79,7 @@ def test_a_batch_is_unpacked_up_to_the_limit(form: str) -> None:
     assert (stand_in.offset, stand_in.value, type(stand_in.value)) == (2, data, PackedBatch)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", FORMS)
 def test_unpacking_stops_at_the_limit(form: str) -> None:
     data = packed(form, [bytes(8 * MIB)])
@@ -116,6 +117,7 @@ def large(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     return [bytes(3 * MIB)] * 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "form", ["group", "ordered", "transactional", pytest.param("shared", marks=pytest.mark.postgres)]
 )
@@ -217,6 +219,7 @@ def test_large_keys_and_headers_are_noticed_among_small_records(part: str, codec
     assert budget.has_large_headers == (part != "value")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["header", "key", "uncompressed", pytest.param("shared", marks=pytest.mark.postgres)])
 async def test_large_keys_and_headers_count_towards_max_bytes(kafka: Kafka, form: str, request) -> None:
     name, padding, handled = await topic(kafka, 1), b"a" * 100_000, []

@@ -40,6 +40,7 @@ names = st.one_of(texts, escaped, st.just(MESSAGE_ID)).filter(bool)
 pairs = st.lists(st.tuples(names, st.one_of(st.none(), st.binary())))
 
 
+@pytest.mark.long
 @given(key=st.one_of(st.none(), st.binary()), headers=pairs, message_id=texts.filter(bool))
 def test_what_goes_out_comes_back(key: bytes | None, headers: Pairs, message_id: str) -> None:
     message = outgoing("t", key=key_of(key), message_id=message_id)

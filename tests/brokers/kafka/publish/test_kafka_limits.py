@@ -101,6 +101,7 @@ async def published_by_a_handler(kafka, out, messages, transactional, **options)
     return await eventually(visible)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_no_request_exceeds_max_request(kafka, monkeypatch, transactional):
     sizes, send = [], Link._send_now
@@ -120,6 +121,7 @@ async def test_no_request_exceeds_max_request(kafka, monkeypatch, transactional)
     assert 900_000 < max(sizes) <= EVENT_HUBS
 
 
+@pytest.mark.long
 async def test_a_server_with_small_requests(services_directory, monkeypatch):
     with own(ONE, services_directory, settings={"socket.request.max.bytes": str(EVENT_HUBS)}) as server:
         for transactional in (False, True):
@@ -144,6 +146,7 @@ async def test_an_idle_connection_is_closed_and_replaced(kafka):
         assert await it.publish(name, b"2") == ()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize(("ours", "theirs"), [("crc32", {}), ("murmur2", {"partitioner": "murmur2"})])
 async def test_keys_have_the_partitions_of_librdkafka(kafka, ours, theirs, transactional):

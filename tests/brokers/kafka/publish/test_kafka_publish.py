@@ -150,6 +150,7 @@ async def test_bytes_of_another_type_are_bytes(kafka: Kafka, it: Desk, topic: st
     assert bodies(await read(kafka, topic)) == [b"1", b"2", b"3"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("codec", CODECS)
 async def test_compression(kafka: Kafka, topic: str, codec: str) -> None:
     text = [b"abc" * 1000 + b"%d" % number for number in range(200)]
@@ -161,6 +162,7 @@ async def test_compression(kafka: Kafka, topic: str, codec: str) -> None:
     assert bodies(await read(kafka, topic))[:-1] == text
 
 
+@pytest.mark.long
 async def test_compression_is_what_java_reads_and_writes(kafka: Kafka) -> None:
     """All codecs of ours in one topic for the Java consumer; and each of Java's read back."""
     topic = await kafka.create_topic(new_name(), partitions=1)
@@ -203,6 +205,7 @@ def test_the_remembered_hashes_are_bounded_in_count_and_bytes() -> None:
     assert (b"4999" in remembered, bytes(1000) in remembered) == (True, False)
 
 
+@pytest.mark.long
 async def test_keys_are_where_the_java_client_puts_them(kafka: Kafka) -> None:
     """Through Java's own console producer: the same 500 keys, one of them empty, many not ASCII."""
     ours = await kafka.create_topic(new_name("ours"), partitions=7)
@@ -356,6 +359,7 @@ async def test_a_body_beyond_max_body_is_too_large_alone(kafka: Kafka, topic: st
     assert sorted(bodies(await read(kafka, topic))) == [bytes(10), b"1"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("wrong", "said"),
     [
@@ -375,6 +379,7 @@ async def test_what_kafka_cannot_take_is_rejected_alone(
     assert sorted(bodies(await read(kafka, topic))) == [b"1", b"3"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["a b", "ümlaut", "", ".", "..", "x" * 250, "a/b", "\ud800"])
 async def test_a_name_that_no_topic_can_have_is_rejected(it: Desk, topic: str, name: str) -> None:
     answers = await it.send(outgoing(name, b"1"), outgoing(topic, b"2"))
@@ -401,6 +406,7 @@ async def eventually_stored(it: Desk, topic: str) -> bool:
     return await eventually(stored)
 
 
+@pytest.mark.long
 async def test_a_missing_topic_is_not_asked_for_with_every_message(it: Desk, requests: list[str], monkeypatch) -> None:
     monkeypatch.setattr("streamfw_kafka.admin.cluster._MISSING_CACHE_SECONDS", 3600.0)  # however slow the machine is
     name = new_name()
@@ -480,6 +486,7 @@ async def test_a_record_that_a_compacted_topic_refuses_is_rejected_alone(kafka: 
     assert await it.publish(topic, b"4", key="a") == ()
 
 
+@pytest.mark.long
 async def test_a_server_with_rights_that_makes_topics_by_itself(services_directory: Path) -> None:
     """A user who lacks a right is rejected for that topic; and no topic is made by asking for it."""
     settings = {
@@ -689,6 +696,7 @@ class Chaos:
         await asyncio.gather(*self._late, return_exceptions=True)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("seed", "patience"), [(1, 30.0), (2, 0.15)])
 async def test_whatever_breaks_the_answers_are_right(
     kafka: Kafka, monkeypatch: pytest.MonkeyPatch, seed: int, patience: float

@@ -57,6 +57,7 @@ async def holder(on):
     return table.held_by if is_held else None
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize("database", ["postgres", "template1"])
 @pytest.mark.parametrize("script", [WRITE, f"{WRITE}; prepare transaction 'pay [/]'"], ids=["idle", "prepared"])
 async def test_an_open_write_is_named_and_not_the_queries_behind_it(on, session, script, database):
@@ -75,6 +76,7 @@ async def test_an_open_write_is_named_and_not_the_queries_behind_it(on, session,
         await writer.execute("rollback prepared 'pay [/]'" if "prepare" in script else "rollback")
 
 
+@pytest.mark.long
 async def test_only_the_snapshots_of_this_database_count(on, session):
     await session(SNAPSHOT, "template1")
     assert await holder(on) is None

@@ -71,6 +71,7 @@ async def test_locks_are_bounded(database, monkeypatch):
         assert bodies(await rest) == [b"5", b"6", b"7"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 @pytest.mark.parametrize("if_waiting", ["keep", "replace"])
 async def test_a_running_unique_message_does_not_count_as_waiting(database, ordered_by, if_waiting):

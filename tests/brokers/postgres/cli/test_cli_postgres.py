@@ -192,6 +192,7 @@ def test_a_queue_object_cannot_move(run: Run, tmp_path: Path) -> None:
     sys.modules.pop("postgres_queue")
 
 
+@pytest.mark.long
 def test_a_service_of_two_processes(run: Run, tmp_path: Path) -> None:
     """From an empty database to a drained service: what failed is put back, mended, and shipped."""
     (tmp_path / "service.py").write_text(SERVICE)

@@ -13,6 +13,7 @@ from tests.features.commands.cli_kit import commands_on
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_looking_creates_no_embedded_database(tmp_path, monkeypatch):
     run = commands_on("postgres+embedded://dta", tmp_path, monkeypatch, columns=200)
     for command in ("status", "dlq", "peek a", "forget a", "postgres status", "postgres history a", "postgres slots"):

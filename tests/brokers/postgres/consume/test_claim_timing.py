@@ -111,6 +111,7 @@ def longest_wait(seed, events, poll, lost, freezes=False):
         random.seed()
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", lost=[1, 0])
 @pytest.mark.parametrize("lost", [0, 0.5, 1])
 @pytest.mark.parametrize(("freezes", "polls"), [(False, 1.3), (True, 1.6)])

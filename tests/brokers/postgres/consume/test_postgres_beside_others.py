@@ -17,6 +17,7 @@ async def test_the_peer_handles_all_jobs(database: Postgres) -> None:
     assert (await pgqueuer_drain(database.dsn, 0, 50)).count == 45
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "kind", [partial(Rows, form="lease"), partial(Rows, form="rowlock"), Replying], ids=["lease", "rowlock", "reply"]
 )

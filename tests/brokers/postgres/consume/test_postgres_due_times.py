@@ -61,6 +61,7 @@ async def test_retries_with_different_pauses_that_are_settled_together(broker: P
         await eventually(lambda: handled == [0, 1, 2], WITHIN)
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", broker="rowlock")
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_a_pause_that_is_over_before_the_outcome_is_written(broker: PostgresBroker, transactional: bool) -> None:

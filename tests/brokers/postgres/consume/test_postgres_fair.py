@@ -130,6 +130,7 @@ async def test_after_the_last_turn_messages_are_handled_in_their_order(database:
         assert await on.sql.fetchval("select priority from streamfw.message") == FIRST_TURN + 1
 
 
+@pytest.mark.sampled
 @FORMS
 async def test_shares_over_many_keys_and_processes(database: Postgres, form: str) -> None:
     """No key waits longer than twice its share, whatever the others publish, and while new keys begin."""

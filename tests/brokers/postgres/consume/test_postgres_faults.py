@@ -42,6 +42,7 @@ async def _again(source: Any, call: Callable[[], Awaitable[Any]]) -> Any:
     raise AssertionError("it does not come back")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("role", ["claims", "settles", "renews", "publishes", "listener", "handler"])
 async def test_each_connection_heals_after_it_was_ended(database: Postgres, role: str) -> None:
     async with kit(database, poll=0.2) as on:
@@ -82,6 +83,7 @@ async def _published(on: Kit) -> bool:
     return answers == ()
 
 
+@pytest.mark.long
 async def test_a_restart_in_the_middle_loses_nothing(own_postgres: OwnPostgres) -> None:
     async with kit(own_postgres.facts, poll=0.2) as on:
         source = await on.open("q")
@@ -97,6 +99,7 @@ async def test_a_restart_in_the_middle_loses_nothing(own_postgres: OwnPostgres) 
         assert bodies(await _again(source, lambda: fetch(source)))[0] == b"more"
 
 
+@pytest.mark.long
 async def test_a_crash_of_the_server_in_the_middle_loses_nothing(own_postgres: OwnPostgres) -> None:
     async with kit(own_postgres.facts, poll=0.2) as on:
         source = await on.open("q")

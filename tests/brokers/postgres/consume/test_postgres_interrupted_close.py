@@ -23,6 +23,7 @@ async def _limited(on, form="lease"):
     return await on.open("q", permits=Limiter([Limit(1)]), source=Queue("q", form=form))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("form", "step"),
     [("lease", "_stop_tasks"), ("lease", "_release_all"), ("rowlock", "_release_all"), ("advisory", "_release_all")],

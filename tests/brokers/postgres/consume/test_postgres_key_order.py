@@ -204,6 +204,7 @@ def count(runs, body):
     return sum(run[1] == body for run in runs)
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", batch=True)
 @pytest.mark.parametrize("batch", [False, True])
 async def test_waiting_retries_move_with_their_shard(database, batch):
@@ -225,6 +226,7 @@ async def test_waiting_retries_move_with_their_shard(database, batch):
                 assert [run[1:] for run in moved if run[0] == key] == [(b"bad", 2), (b"behind", 1)]
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", keys=[0, 300])
 @pytest.mark.parametrize(
     ("keys", "options"),

@@ -34,6 +34,7 @@ async def on(database: Postgres) -> AsyncIterator[Kit]:
 # ------------------------------------------------------------------- claiming
 
 
+@pytest.mark.slow
 async def test_by_priority_then_by_age(on: Kit) -> None:
     source = await on.open("q")
     await on.connection.publish([outgoing("q", f"{p}{n}".encode(), priority=p) for n in range(3) for p in (5, -1, 0)])
@@ -351,6 +352,7 @@ async def _later(on: Kit, first: object, by: str) -> bool:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.cases("repetition", form="rowlock")
 @pytest.mark.parametrize(
     ("form", "options"),

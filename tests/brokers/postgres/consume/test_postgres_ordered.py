@@ -393,6 +393,7 @@ async def test_a_process_with_an_older_release_stands_by(on: Kit) -> None:
     assert await on.sql.execute(take) == "UPDATE 0"
 
 
+@pytest.mark.slow
 async def test_a_member_stays_one_while_nothing_is_fetched(on: Kit) -> None:
     first = await _ordered(on, source=Queue("q", lease=1))
     await _publish(on, b"a1")

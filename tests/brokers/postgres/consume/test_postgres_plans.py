@@ -284,7 +284,7 @@ async def _each_priority_starts_at_its_own_hint(filled: asyncpg.Connection[Any])
     assert scan.get("Rows Removed by Filter", 0) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_plans_over_a_million_rows(filled: asyncpg.Connection[Any]) -> None:
     """All of them over one table: filling it takes longer than the rest."""
     await _each_priority_starts_at_its_own_hint(filled)

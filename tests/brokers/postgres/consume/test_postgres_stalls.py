@@ -135,6 +135,7 @@ async def test_polling_continues_after_a_slow_tick(database):
         assert bodies(await fetch(source)) == [b"x"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_health_follows_the_renewals_through_an_outage(database, caplog, ordered_by):
     tcp = database.over_tcp()

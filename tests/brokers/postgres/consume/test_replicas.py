@@ -138,6 +138,7 @@ def patient(monkeypatch):
     monkeypatch.setattr(CANDIDATE + "_OVERLOAD_SAMPLES", 10**9)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["lease", "rowlock", "advisory"])
 async def test_a_message_causes_one_claim_and_only_the_first_hears_of_it(service, patient, form):
     _, *others = await service.start(3, Queue("q", form=form))
@@ -234,6 +235,7 @@ async def test_a_message_costs_a_claim_and_a_settlement_whatever_else_is_subscri
     assert only.connection.sessions.statements - before == 10
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("deaf", [False, True])
 async def test_a_free_replica_begins_when_the_others_are_busy(service, deaf):
     replicas = await service.start(3, "q")

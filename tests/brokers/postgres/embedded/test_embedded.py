@@ -142,6 +142,7 @@ async def test_the_first_user_starts_a_durable_server_that_only_its_socket_reach
     assert not (home / "data" / "postmaster.pid").exists()
 
 
+@pytest.mark.long
 async def test_what_was_written_is_there_the_next_time(home: Path) -> None:
     async with embedded(home) as facts:
         await fetch(facts, "create table t as select 42 as answer")
@@ -156,6 +157,7 @@ async def test_the_path_may_be_text_and_its_parents_are_made(tmp_path: Path) -> 
         assert await fetch(facts, "select 1") == 1
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("used_before")
 async def test_settings_go_over_the_default_ones(home: Path) -> None:
     async with embedded(home, settings={"max_connections": "17", "wal_level": "logical"}) as facts:
@@ -183,6 +185,7 @@ async def test_an_error_in_the_body_stops_the_server_and_passes(home: Path) -> N
     assert server(home).state() is ServerState.STOPPED
 
 
+@pytest.mark.long
 async def test_starting_does_not_block_the_event_loop(home: Path) -> None:
     turns = 0
 
@@ -202,6 +205,7 @@ async def test_starting_does_not_block_the_event_loop(home: Path) -> None:
 # ---------------------------------------------------------------------- modes, accounts, passwords
 
 
+@pytest.mark.long
 async def test_modes(tmp_path: Path, home: Path) -> None:
     above = [tmp_path, *tmp_path.parents]
     before = [mode(path) for path in above]
@@ -223,6 +227,7 @@ async def test_the_mode_of_a_directory_that_was_there_stays(home: Path) -> None:
     assert mode(home) == 0o700
 
 
+@pytest.mark.long
 async def test_every_way_in_asks_for_the_password(home: Path) -> None:
     async with embedded(home) as facts:
         assert await fetch(facts, "select array_agg(distinct auth_method) from pg_hba_file_rules") == ["scram-sha-256"]
@@ -235,12 +240,14 @@ async def test_every_way_in_asks_for_the_password(home: Path) -> None:
         assert (home / "password").read_text().strip() == facts.password
 
 
+@pytest.mark.long
 async def test_two_servers_have_two_passwords(tmp_path: Path) -> None:
     async with embedded(tmp_path / "a") as first, embedded(tmp_path / "b") as second:
         assert first.password != second.password
         assert {await fetch(first, "select 1"), await fetch(second, "select 1")} == {1}
 
 
+@pytest.mark.long
 async def test_the_password_is_in_no_description_no_log_and_no_argument(home: Path) -> None:
     async with embedded(home) as facts:
         main = psutil.Process(pid(home))
@@ -265,6 +272,7 @@ async def test_the_password_is_in_no_error(home: Path) -> None:
         chain = chain.__cause__ or chain.__context__
 
 
+@pytest.mark.long
 async def test_root_runs_the_server_as_a_plain_account_others_as_themselves(home: Path) -> None:
     expected = unprivileged_account()
     assert expected.uid != 0
@@ -277,6 +285,7 @@ async def test_root_runs_the_server_as_a_plain_account_others_as_themselves(home
         assert (home / "password").stat().st_uid == os.geteuid()
 
 
+@pytest.mark.long
 async def test_an_account_can_be_named_and_its_data_directory_keeps_it(home: Path) -> None:
     name = "nobody" if AS_ROOT else Account.current().name
     async with embedded(home, user=name):
@@ -296,6 +305,7 @@ async def test_an_account_that_cannot_be_is_refused(home: Path, name: str) -> No
     assert not (home / "data").exists()
 
 
+@pytest.mark.long
 async def test_a_path_where_the_servers_account_cannot_go(tmp_path: Path) -> None:
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o700)
@@ -315,6 +325,7 @@ async def test_a_path_where_the_servers_account_cannot_go(tmp_path: Path) -> Non
 # ---------------------------------------------------------------------- long paths
 
 
+@pytest.mark.long
 async def test_a_path_too_long_for_a_socket(tmp_path: Path) -> None:
     home = tmp_path / ("long-" * 20) / ("path-" * 20)
     async with embedded(home) as facts, embedded(home) as joined:
@@ -340,6 +351,7 @@ async def test_two_users_in_one_process(home: Path) -> None:
     assert server(home).state() is ServerState.STOPPED
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("used_before")
 async def test_two_processes_share_and_the_last_stops(home: Path) -> None:
     async with user(home) as first, user(home) as second:
@@ -353,6 +365,7 @@ async def test_two_processes_share_and_the_last_stops(home: Path) -> None:
         assert ServerUser(home).user_pids() == []
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("used_before")
 async def test_the_first_is_killed_and_the_last_stops_the_server(home: Path) -> None:
     async with user(home) as first, user(home) as second:
@@ -366,6 +379,7 @@ async def test_the_first_is_killed_and_the_last_stops_the_server(home: Path) -> 
         assert server(home).state() is ServerState.STOPPED
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("used_before")
 async def test_all_are_killed_and_the_next_adopts_and_stops_the_server(home: Path) -> None:
     async with user(home) as first, user(home) as second:
@@ -381,6 +395,7 @@ async def test_all_are_killed_and_the_next_adopts_and_stops_the_server(home: Pat
     assert list((home / "users").iterdir()) == []
 
 
+@pytest.mark.long
 async def test_many_first_users_at_once_start_one_server(home: Path) -> None:
     async def use() -> tuple[object, int]:
         async with user(home) as each:
@@ -401,6 +416,7 @@ async def test_many_first_users_at_once_start_one_server(home: Path) -> None:
     assert (home / "server.log").read_text().count("ready to accept connections") == 1
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("used_before")
 async def test_users_that_come_and_go_at_once_always_find_a_server(home: Path) -> None:
     async def use() -> None:
@@ -414,6 +430,7 @@ async def test_users_that_come_and_go_at_once_always_find_a_server(home: Path) -
     assert server(home).state() is ServerState.STOPPED
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("used_before")
 async def test_a_forked_child_that_did_not_join_keeps_neither_the_server_nor_the_locks(home: Path) -> None:
     async with user(home, "--fork") as first:
@@ -433,6 +450,7 @@ async def test_a_forked_child_that_did_not_join_keeps_neither_the_server_nor_the
 # ---------------------------------------------------------------------- crashes
 
 
+@pytest.mark.long
 async def test_a_user_killed_in_the_middle_of_initdb(home: Path) -> None:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tests.brokers.postgres.embedded_user", str(home)), cwd=ROOT, stdin=subprocess.PIPE
@@ -445,6 +463,7 @@ async def test_a_user_killed_in_the_middle_of_initdb(home: Path) -> None:
         assert list(home.glob("data.new.*")) == []
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("used_before")
 async def test_a_half_finished_initdb_is_thrown_away(home: Path) -> None:
     async with embedded(home):
@@ -456,6 +475,7 @@ async def test_a_half_finished_initdb_is_thrown_away(home: Path) -> None:
     assert list(home.glob("data.new.*")) == []
 
 
+@pytest.mark.long
 async def test_a_cancelled_start_leaves_nothing_behind(home: Path) -> None:
     async def use() -> None:
         async with embedded(home):
@@ -489,6 +509,7 @@ async def test_a_cancelled_user_stops_the_server(home: Path) -> None:
     assert server(home).state() is ServerState.STOPPED
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGQUIT])
 @pytest.mark.usefixtures("used_before")
 async def test_a_server_that_crashed_starts_again_with_what_was_committed(home: Path, how: signal.Signals) -> None:
@@ -539,6 +560,7 @@ async def test_a_server_started_by_hand_on_the_data_is_not_touched(home: Path) -
             other.send_signal(signal.SIGINT)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("used_before")
 async def test_a_server_that_is_shutting_down_is_waited_for_and_started_again(home: Path) -> None:
     async with user(home) as first:
@@ -561,6 +583,7 @@ async def test_a_server_that_is_shutting_down_is_waited_for_and_started_again(ho
     assert server(home).state() is ServerState.STOPPED
 
 
+@pytest.mark.long
 async def test_a_server_that_does_not_start_tells_why_and_the_next_may_do_better(home: Path) -> None:
     with pytest.raises(EmbeddedError, match=r"did not start(?s:.*)invalid value for parameter \"shared_buffers\""):
         async with embedded(home, settings={"shared_buffers": "plenty"}):
@@ -570,6 +593,7 @@ async def test_a_server_that_does_not_start_tells_why_and_the_next_may_do_better
         assert await fetch(facts, "select 1") == 1
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("used_before")
 async def test_a_server_that_nobody_sees_start_or_stop_is_told_about_and_left_alone(home: Path) -> None:
     async with embedded(home):
@@ -594,6 +618,7 @@ async def test_a_frozen_server_is_stopped_by_force(home: Path) -> None:
         assert await fetch(facts, "select 1") == 1
 
 
+@pytest.mark.long
 async def test_a_user_that_hangs_while_it_starts_the_server_is_named(home: Path) -> None:
     async with user(home) as first:
         shared = ServerUser(home, timeout=0.1)
@@ -756,6 +781,7 @@ def installed_package() -> Path:
     return binaries.wheel_binaries(Account.current()).parents[1]
 
 
+@pytest.mark.long
 async def test_programs_that_the_account_cannot_reach_are_copied_once(
     home: Path, closed_wheel: Path, open_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -800,6 +826,7 @@ def test_a_copy_that_fails_leaves_nothing(open_directory: Path, monkeypatch: pyt
     assert list((open_directory / "cache").iterdir()) == []
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("used_before")
 async def test_a_server_that_was_killed_is_started_again_while_its_app_runs(home: Path) -> None:
     seen: list[int] = []
@@ -824,6 +851,7 @@ async def test_a_server_that_was_killed_is_started_again_while_its_app_runs(home
         await eventually(lambda: 2 in seen, deadline=60)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("used_before")
 async def test_a_hundred_subscribers_start(home: Path) -> None:
     def handler(number: int) -> Any:

@@ -18,6 +18,7 @@ from tests.services.postgres import Postgres
 WEEK = timedelta(days=7)
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", form="rowlock")
 @pytest.mark.parametrize(
     ("form", "options"),

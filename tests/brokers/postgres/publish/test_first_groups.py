@@ -68,6 +68,7 @@ async def site(database, migrated):
         yield site
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", WAYS)
 async def test_the_groups_wait_for_an_open_publish(site, way):
     await site.sql.execute("select streamfw.ensure_queue('q')")
@@ -81,6 +82,7 @@ async def test_the_groups_wait_for_an_open_publish(site, way):
     assert await site.rows() == ["a", "a", "b", "b"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("way", "in_transaction"), [*[(way, True) for way in WAYS], *[(way, False) for way in WITHOUT_TRANSACTION]]
 )
@@ -98,6 +100,7 @@ async def test_a_publish_waits_for_the_copy(site, database, way, in_transaction)
     assert await site.rows() == ["a", "a", "b"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_known", [False, True])
 @pytest.mark.parametrize("level", LEVELS)
 async def test_groups_that_are_newer_than_the_snapshot(site, level, is_known):

@@ -53,6 +53,7 @@ def caller(request, url):
             yield connection.cursor("rows") if kind == "named cursor" else connection.cursor(), connection
 
 
+@pytest.mark.sampled
 async def test_each_call_counts_with_the_commit_or_never(url, caller):
     using, transaction = caller
     writer = App(broker=url, components=[writer_jobs := Jobs("q")])

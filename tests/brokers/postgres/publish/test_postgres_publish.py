@@ -83,6 +83,7 @@ async def test_a_queue_that_was_forgotten_meanwhile_is_made_known_again(on: Kit)
     assert [bytes(r["body"]) for r in await on.rows("body")] == [b"2"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("field", "value", "said"),
     [
@@ -185,6 +186,7 @@ async def test_names_are_names_and_never_sql(on: Kit) -> None:
     assert await ack(source, [delivery]) == ()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "pairs",
     [

@@ -50,6 +50,7 @@ async def test_also_by_another_connection_of_the_process(on: Kit, database: Post
         assert len(await asyncio.wait_for(pending, BEFORE_TIMERS)) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["q", "ü" * 1000, "x" * 2600, "#=,"])
 async def test_a_notification_wakes_from_another_process(on: Kit, database: Postgres, name: str) -> None:
     async with kit(database, poll=30) as other:
@@ -137,7 +138,7 @@ async def test_many_due_at_once_all_come(on: Kit) -> None:
     assert await on.count() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_an_idle_subscriber_sends_at_most_one_statement_a_second(database: Postgres) -> None:
     async with kit(database, lease=3600) as on:
         polls = on.connection.poller._connection

@@ -108,6 +108,7 @@ async def test_a_delivery_that_died_is_counted_before_the_next_one(on: Kit) -> N
     await eventually(lambda: _empty(on))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("first_id", [1, 2**42 - 2, 2**62])
 @pytest.mark.parametrize(("lost", "wanted"), [(1, 1), (1, 3), (3, 1), (3, 2)])
 async def test_a_crash_counts_after_claims_with_higher_ids(on: Kit, lost: int, wanted: int, first_id: int) -> None:
@@ -127,6 +128,7 @@ async def test_a_crash_counts_after_claims_with_higher_ids(on: Kit, lost: int, w
     assert (first.id, first.attempt) == (first_id, 2)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "is_backwards"), [(1, False), (1, True), (3, False)])
 async def test_claims_pass_no_dead_entries(on: Kit, size: int, is_backwards: bool) -> None:

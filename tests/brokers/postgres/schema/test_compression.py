@@ -41,6 +41,7 @@ async def handled_bodies(database, count):
     return bodies
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("schema", ["streamfw", """it's "my" %s"""])
 async def test_each_column_with_the_data_of_users_gets_lz4(database15, sql, schema):
     await migrate(PostgresBroker(database15.dsn, schema=schema))
@@ -81,6 +82,7 @@ async def test_a_server_without_lz4_is_migrated_without_a_lock_on_the_messages(d
         await migrating.close()
 
 
+@pytest.mark.long
 async def test_the_dump_of_the_manual_opens_on_a_server_without_lz4(database15, sql, database, own_postgres):
     await migrate(PostgresBroker(database15.dsn))
     await sql.execute(PUBLISH, BODY)

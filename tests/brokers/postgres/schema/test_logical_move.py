@@ -45,6 +45,7 @@ def statement_in(warning):
     return warning.partition("and run: ")[2]
 
 
+@pytest.mark.long
 async def test_a_key_keeps_its_order_through_the_steps_of_the_manual(own_postgres, services_directory, warnings_of):
     blocks = Page(ROOT / "docs/brokers/postgres-operation.md").blocks
     steps = [block.code for block in blocks if "$NEW" in block.code or " move" in block.code]
@@ -92,6 +93,7 @@ async def test_a_key_keeps_its_order_through_the_steps_of_the_manual(own_postgre
     assert handled == list(range(1, 11))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("schema", ["streamfw", "o'[b] \"x"])
 async def test_the_printed_statement_mends_each_sequence(database, warnings_of, schema, monkeypatch):
     monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__SCHEMA", schema)
@@ -145,6 +147,7 @@ async def test_the_ids_in_a_unique_key_are_not_given_again(database):
         assert [queue.waiting for queue in await Administration.of(app.connection()).queues()] == [2]
 
 
+@pytest.mark.sampled
 @pytest.mark.usefixtures("migrated")
 @pytest.mark.parametrize(
     ("column", "ordered_by", "is_refused"),

@@ -43,6 +43,7 @@ async def service(database, sql):
     return replace(database, user=role, password="x")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [{}, {"form": "rowlock"}, {"fair": True}], ids=str)
 async def test_a_history_is_kept_and_expires(database, sql, service, options):
     @subscriber(Queue("jobs", history=timedelta(days=1), **options), ordered_by=None if options else "key")

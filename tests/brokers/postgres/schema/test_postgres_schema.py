@@ -143,7 +143,7 @@ def test_what_a_release_accepts() -> None:
             check_version(version, compatible, "s", known_version=3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_an_embedded_server_migrates_by_itself(tmp_path: object) -> None:
     broker = PostgresBroker(f"postgres+embedded://{tmp_path}/db")
     async with broker.connect() as connection:
@@ -151,6 +151,7 @@ async def test_an_embedded_server_migrates_by_itself(tmp_path: object) -> None:
     assert "password" not in repr(broker)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("schema", ["100%", "{schema}", 'it\'s "mine"', "a%sb{0}"])
 async def test_a_schema_may_have_any_name_that_is_text(database: Postgres, schema: str) -> None:
     broker = PostgresBroker(database.dsn, schema=schema, auto_migrate=True)

@@ -53,6 +53,7 @@ def primary(tmp_path_factory):
         yield server
 
 
+@pytest.mark.long
 async def test_an_address_leads_to_a_standby_for_a_while(primary):
     handled, port = set(), primary.facts.port
     with primary.standby() as standby:

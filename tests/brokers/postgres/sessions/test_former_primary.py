@@ -88,6 +88,7 @@ async def test_vacuum_full_ends_no_session_that_holds_locks(database):
         await sessions.stop()
 
 
+@pytest.mark.long
 async def test_the_warning_names_its_own_slot_and_no_setting(caplog):
     @subscriber(Wal("sale", slot="sales", failover=True))
     async def changed(row: dict[str, int]): ...

@@ -23,6 +23,7 @@ CUT = """select pg_terminate_backend(pid, 60000) from pg_stat_activity
     where datname = current_database() and pid <> pg_backend_pid()"""
 
 
+@pytest.mark.sampled
 @pytest.mark.postgres15
 @pytest.mark.cases("repetition", subscribes=True)
 @pytest.mark.parametrize("subscribes", [False, True])
@@ -59,6 +60,7 @@ async def test_an_app_outlasts_a_wrong_file(database15, tmp_path, subscribes, fa
         await eventually(lambda: (2 in seen) == subscribes, 60)
 
 
+@pytest.mark.long
 @pytest.mark.postgres15
 async def test_a_refused_client_certificate_is_named(services_directory, tmp_path):
     make_certificates(tmp_path)
@@ -84,6 +86,7 @@ async def test_the_direct_url_may_have_its_own_login(database):
         await session.close()
 
 
+@pytest.mark.sampled
 @pytest.mark.postgres15
 @pytest.mark.parametrize(
     ("query", "mode"),
@@ -118,7 +121,7 @@ def pair(services_directory):
         yield primary.facts, standby.facts
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.cases("repetition", driver=["psycopg", "psycopg_async"])  # another driver or path
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg", "psycopg_async"])
 async def test_an_own_engine_leaves_a_standby(pair, driver):

@@ -15,6 +15,7 @@ from tests.services.postgres_pair import pair
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 async def test_an_app_continues_on_the_promoted_standby() -> None:
     handled: set[int] = set()
 
@@ -48,6 +49,7 @@ async def test_an_app_continues_on_the_promoted_standby() -> None:
             await eventually(lambda: app.health().ok)  # A failed renewal counts until the next one has succeeded.
 
 
+@pytest.mark.long
 async def test_changes_keep_their_ids_on_the_promoted_standby() -> None:
     """So that an inbox knows those that come again."""
     seen: list[tuple[int, str]] = []

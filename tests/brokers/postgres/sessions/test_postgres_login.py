@@ -64,6 +64,7 @@ async def encrypted(login):
         await connection.close()
 
 
+@pytest.mark.sampled
 @pytest.mark.postgres15
 @pytest.mark.parametrize(
     "query", ["", "ssl=require", "ssl=True", "sslmode=REQUIRE&gssencmode=disable&", "channel_binding=prefer", BOUND]
@@ -82,6 +83,7 @@ async def test_keepalives_reach_the_socket(role, query, interval):
     await connection.close()
 
 
+@pytest.mark.sampled
 @pytest.mark.postgres15
 @pytest.mark.parametrize("more", ["", "sslmode=verify-full", BOUND])
 async def test_the_certificates_of_the_system(role, other, monkeypatch, more):
@@ -209,6 +211,7 @@ def request(step, content=b""):
     return b"R" + struct.pack("!ii", 8 + len(content), step) + content
 
 
+@pytest.mark.sampled
 @pytest.mark.tools
 @pytest.mark.parametrize(
     "answer", [request(0), request(3), request(5, b"salt"), request(10, b"SCRAM-SHA-256\0\0"), b"Z\0\0\0\5I"]
@@ -258,6 +261,7 @@ async def test_a_bound_login_fails_like_any_other(role):
         assert await encrypted(role.url(f"{BOUND}&target_session_attrs=prefer-standby", host=hosts))
 
 
+@pytest.mark.sampled
 @pytest.mark.postgres15
 @pytest.mark.parametrize("option", ["password_file", "password_function"])
 async def test_a_configured_app_outlives_its_password(role, tmp_path, monkeypatch, option):

@@ -38,6 +38,7 @@ async def states(pooled, count):
     return found
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("round_robin", [0, 1])
 @pytest.mark.parametrize(("mode", "idle"), [*(("transaction", idle) for idle in (1, 2, 3)), ("session", 2)])
 async def test_the_pool_mode_is_detected(database, mode, round_robin, idle):
@@ -87,6 +88,7 @@ async def test_a_pool_of_statements_is_refused(database):
         await PostgresBroker(pooled.dsn).database().connect("testing", {})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("server", ["database", "database15"])
 def test_an_app_leaves_nothing_on_server_processes(request, server, caplog):
     handled = []

@@ -101,6 +101,7 @@ create function public.coalesced(int, unknown_) returns int language sql as 'sel
 """
 
 
+@pytest.mark.sampled
 @forms
 async def test_functions_of_a_hostile_schema_are_never_called(database: Postgres, form: Form) -> None:
     admin = await database.connect()
@@ -133,6 +134,7 @@ async def test_functions_of_a_hostile_schema_are_never_called(database: Postgres
         await look.close()
 
 
+@pytest.mark.sampled
 @forms
 async def test_handlers_run_with_the_settings_of_their_role(database: Postgres, form: Form) -> None:
     settings = {
@@ -177,6 +179,7 @@ async def test_a_role_that_may_only_read_is_refused_at_the_start(database: Postg
             pytest.fail("it may not write")
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", setting="idle_in_transaction_session_timeout")
 @forms
 @pytest.mark.parametrize("setting", ["transaction_timeout", "idle_in_transaction_session_timeout"])

@@ -33,6 +33,7 @@ async def finish_all(server, sql, source=ORDERS):
     return ids
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize(
     ("source", "write"),
@@ -56,6 +57,7 @@ async def test_each_start_continues_at_the_first_unfinished_change(server, sql, 
     assert await sql.fetchval("select bool_and(gaps = '{}' and not lineage ? 'bookmark') from streamfw.slot_record")
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize("doubt", ["publication", "operations"])
 async def test_another_selection_repeats_the_transaction(server, sql, doubt):
@@ -71,6 +73,7 @@ async def test_another_selection_repeats_the_transaction(server, sql, doubt):
     assert (repeated[:11], len(repeated)) == (begun, 1500)
 
 
+@pytest.mark.long
 async def test_a_crash_of_the_server_repeats_the_transaction(own_postgres):
     server = own_postgres.facts
     sql = await server.connect()

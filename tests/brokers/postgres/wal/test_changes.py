@@ -217,6 +217,7 @@ async def test_what_is_not_settled_comes_again(server: Postgres, sql: asyncpg.Co
     assert sorted(seen) == [7, 8]
 
 
+@pytest.mark.slow
 async def test_effects_in_the_same_database_happen_once(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     await sql.execute("create table shipped (id int)")
     await migrate(PostgresBroker(server.dsn))
@@ -277,6 +278,7 @@ async def test_nothing_is_confirmed_before_it_was_handled(
         await eventually(lambda: begun == 2)
 
 
+@pytest.mark.slow
 async def test_a_blocked_event_loop_loses_nothing(
     server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -335,7 +337,7 @@ async def test_a_publication_of_some_rows_and_columns(server: Postgres, sql: asy
     assert seen == [{"id": 6}, {"id": 7}, {"id": 8}]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_large_transaction_waits_outside(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """Far larger than what may wait in the process."""
     seen = 0
@@ -486,6 +488,7 @@ async def test_a_table_that_was_created_again_stops_the_app(
         await run()
 
 
+@pytest.mark.slow
 async def test_nobody_reads_on_while_a_handler_of_a_living_process_runs(
     server: Postgres, sql: asyncpg.Connection[Any]
 ) -> None:
@@ -582,6 +585,7 @@ async def test_a_slot_that_was_dropped_is_no_secret(
         assert "was created again: its subscribers have missed all changes" in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("prefetch", [1, 100], ids=["full", "with room"])
 async def test_a_suspended_subscriber_ends_if_its_slot_is_gone_after_the_outage(server, sql, prefetch):
@@ -701,6 +705,7 @@ insert into parted values (1, 'a'), (11, 'b')""")
         await eventually(lambda: sorted(seen) == [1, 2, 11, 12])
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("shards", "turns"), [(1, 0), (3, 0), (3, 3)])
 async def test_a_process_that_was_suspended_begins_nothing_old(

@@ -16,6 +16,7 @@ from .kit import Order, app_of
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled
 async def test_a_reader_that_is_stopped_while_it_cleans_up_after_an_error_closes_its_stream(server, sql, monkeypatch):
     """An open stream answers the server for ever, so no other process would get the slot."""
     cleans_up, streams = asyncio.Event(), []

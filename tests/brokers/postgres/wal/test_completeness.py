@@ -22,6 +22,7 @@ TEXTS = f"""create table t (id int primary key, n int, big text);
 insert into t select g, 0, {LARGE.format(150)} from generate_series(1, 40) g"""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("by_hand", [False, True])
 async def test_a_new_slot_starts_the_copy_again(server, sql, by_hand):
     await sql.execute(TEN)
@@ -37,6 +38,7 @@ async def test_a_new_slot_starts_the_copy_again(server, sql, by_hand):
         assert len(follower.seen) == 20
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize(
     ("columns", "after", "expected"),
@@ -72,6 +74,7 @@ async def test_a_column_that_is_added_during_the_copy(server, sql, monkeypatch):
     assert ["more" in change.after for change in follower.seen] == [False] * 5 + [True] * 5
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize(("options", "change"), [({"shards": 2}, "id = id + 100"), ({"reselect": True}, "n = 1")])
 async def test_unchanged_large_values_are_read(server, sql, options, change):
@@ -82,6 +85,7 @@ async def test_unchanged_large_values_are_read(server, sql, options, change):
     assert rows == [*map(dict, await sql.fetch("select * from t order by id"))]
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize("remembered", [100_000, 3])
 async def test_rows_that_change_while_their_chunk_is_read(server, sql, monkeypatch, remembered):
@@ -98,6 +102,7 @@ async def test_rows_that_change_while_their_chunk_is_read(server, sql, monkeypat
     assert last == {row["id"]: dict(row) for row in await sql.fetch("table t")} | {40: None}
 
 
+@pytest.mark.long
 async def test_standbys_and_a_crash(own_postgres, caplog, monkeypatch):
     """A copy does not overwrite a commit that waits for its standby, and a crash does not repeat the copy."""
     monkeypatch.setattr(copier, "_POLLS_UNTIL_WARNING", 1)
@@ -147,6 +152,7 @@ async def test_a_message_outside_its_transaction_hides_no_change(server, sql):
     assert len(ids) == 11
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize(
     ("statement", "name"), [("truncate orders", "truncate"), ("update orders set id = 2", "update")]

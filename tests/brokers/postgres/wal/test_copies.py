@@ -21,6 +21,7 @@ from .kit import Order, app_of
 pytestmark = [pytest.mark.slow, pytest.mark.cases("repetition", server="database15")]  # another version
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", identity="using index by_item")  # another driver or path
 @pytest.mark.parametrize("identity", ["default", "full", "using index by_item"])
 async def test_rows_that_exist_come_before_their_changes(

@@ -20,6 +20,7 @@ from .kit import Order, app_of
 pytestmark = [pytest.mark.slow, pytest.mark.cases("repetition", server="database15")]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_large", [False, True])
 async def test_the_progress_of_a_snapshot(server, sql, is_large, monkeypatch, caplog):
     caplog.set_level("INFO")

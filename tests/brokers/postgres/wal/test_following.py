@@ -46,6 +46,7 @@ def acked(app):
     return app.snapshot().subscribers[0].counters["acked"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mode", ["claim", "done"])
 async def test_a_follower_asks_in_bulk_and_takes_over(readers, sql, mode, monkeypatch):
     seen, statements, answers = [], [], marks._fetch_results

@@ -137,6 +137,7 @@ async def test_the_records_of_an_earlier_release(server, sql):
     assert ["was out of it" in reason for reason in await shop.gaps()] == [True]
 
 
+@pytest.mark.long
 @newest
 async def test_status_shows_the_backlog_in_the_log(server, sql, command):
     shop = Shop(server.dsn, server.database)
@@ -188,6 +189,7 @@ async def test_a_failover_is_a_gap_unless_it_has_lost_nothing(case, reported):
         assert [reported in reason for reason in await shop.gaps()] == ([True] if reported else [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["cut off", repetition("paused"), repetition("awaited")])
 async def test_changes_that_wait_for_a_standby_are_a_stall(way, command, monkeypatch):
     looks, look = [], reader.StandbyLag.check
@@ -226,6 +228,7 @@ async def test_changes_that_wait_for_a_standby_are_a_stall(way, command, monkeyp
             await eventually(lambda: len(shop.seen) == 2000 and is_well(app), 60)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["failover", repetition("failover of shards"), repetition("log_host")])
 async def test_the_wait_for_a_standby_is_named_long_before_health_fails(way, command):
     def diagnosis():
@@ -253,6 +256,7 @@ async def test_the_wait_for_a_standby_is_named_long_before_health_fails(way, com
             await eventually(lambda: len(shop.seen) == 2 and diagnosis().state == "idle")
 
 
+@pytest.mark.long
 async def test_status_asks_the_server_whether_the_log_waits_for_a_crashed_primary(command, monkeypatch):
     monkeypatch.setattr(reader, "_STATUS_INTERVAL", 600)  # so the reader looks only once for each connection
 
@@ -280,6 +284,7 @@ async def test_status_asks_the_server_whether_the_log_waits_for_a_crashed_primar
             assert app.health().ok
 
 
+@pytest.mark.long
 async def test_the_slot_that_log_host_leaves_behind_is_named(command, caplog):
     async with pair() as servers:
         await servers.configure()
@@ -315,6 +320,7 @@ async def upgrade_at_rest(servers):
     await servers.upgrade()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", ["stopped", repetition("running"), repetition("stopped, and a crash")])
 async def test_an_upgrade_that_keeps_the_slot_is_no_gap(case, caplog):
     async with pair(BEFORE_UPGRADE) as servers:
@@ -361,6 +367,7 @@ async def test_an_upgrade_without_the_slot_is_a_gap(by_hand):
             assert "pg_upgrade has not kept the slot" in str(app.health())
 
 
+@pytest.mark.long
 async def test_a_table_is_added_in_the_first_start_after_an_upgrade():
     async with pair(BEFORE_UPGRADE, settings={"autovacuum": "off"}) as servers:
         await servers.primary.execute(f"{TABLE}; create table items (id int primary key)")
@@ -376,6 +383,7 @@ async def test_a_table_is_added_in_the_first_start_after_an_upgrade():
         assert await Shop(servers.url).gaps() == []
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", new_timeline=False)
 @pytest.mark.parametrize("new_timeline", [True, False])
 async def test_a_standby_that_is_ahead_of_its_restored_primary(new_timeline):
@@ -401,6 +409,7 @@ async def test_a_standby_that_is_ahead_of_its_restored_primary(new_timeline):
             await eventually(lambda: complains(app), 60)
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", setup=["recipe", "log_host, running"])
 @pytest.mark.parametrize("setup", ["recipe", "log_host", "log_host, running"])
 async def test_a_restore_after_a_harmless_failover_is_a_gap(setup):
@@ -446,6 +455,7 @@ async def move_the_slot(server):
     await eventually(has_moved, 60)
 
 
+@pytest.mark.long
 @pytest.mark.repetition
 @pytest.mark.parametrize("event", ["crash", "failover", "crash, and a new slot"])
 async def test_a_restart_after_a_recovery_keeps_the_slot(event):
@@ -489,6 +499,7 @@ async def test_another_owner_of_the_publication_is_no_gap(server, sql):
     assert ["it was altered" in reason for reason in await shop.gaps()] == [True]
 
 
+@pytest.mark.long
 async def test_a_commit_between_two_open_transactions_waits_for_the_standby():
     """It moves neither end of the primary's snapshot."""
     async with pair() as servers:

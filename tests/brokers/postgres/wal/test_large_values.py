@@ -67,6 +67,7 @@ async def test_each_kind_of_handler_gets_the_value(server, sql, pages):
     assert bodies == {"typed": TEXT, "dicts": TEXT, "untyped": TEXT, "off": None}
 
 
+@pytest.mark.long
 @newest
 async def test_the_start_asks_only_for_the_rights_that_are_needed(server, sql, pages):
     role = f"reader_{server.database}"

@@ -36,6 +36,7 @@ def warned(caplog):
     return [text for text in texts if not text.startswith("a new replication slot waits for open transactions")]
 
 
+@pytest.mark.long
 async def test_a_restore_under_a_running_reader(own_postgres, caplog):
     """With messages, which an outbox emits too. Then a slot that an earlier release has moved beyond the end."""
     seen, admin = [], Admin(own_postgres.facts)
@@ -76,6 +77,7 @@ async def test_a_restore_under_a_running_reader(own_postgres, caplog):
     admin.close()
 
 
+@pytest.mark.long
 async def test_another_cluster_under_the_same_address(own_postgres, services_directory, caplog):
     """It has a slot of the same name, and has written past our position. Then it crashes, which misses nothing."""
     follower, admin = Follower(own_postgres.facts), Admin(own_postgres.facts)
@@ -137,6 +139,7 @@ async def test_an_inbox_tells_changes_at_one_position_apart(store, database, tmp
     assert new == [True, False, True, False, True, False]
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("repetition", server="database15")
 @pytest.mark.parametrize("by_schema", [False, True])
 async def test_a_table_that_left_its_publication_is_reported_once(server, sql, caplog, by_schema):
@@ -199,6 +202,7 @@ async def test_a_change_that_is_too_large_for_its_dead_letter(server, sql, caplo
     assert "goes without its body" in caplog.text
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize("mode", ["claim", "transactional"])
 async def test_a_fan_out_does_not_try_a_dead_letter_again(server, sql, mode):
@@ -233,6 +237,7 @@ async def test_a_fan_out_does_not_try_a_dead_letter_again(server, sql, mode):
     assert tried in (["dead", "good"], ["dead", "dead", "good"])
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize("state", ["42501", "53100"])
 async def test_a_record_that_cannot_be_written_does_not_stop_the_reader(server, sql, caplog, state):

@@ -23,6 +23,7 @@ PARTED = "create table t (id int {}, v int) partition by list (id); create table
 STORED = "w int generated always as (v) stored"
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize(
     ("table", "said", "publication"),
@@ -71,6 +72,7 @@ async def test_advice_for_a_publication_that_lacks_a_table_and_generated_columns
     assert len(follower.seen) == 3
 
 
+@pytest.mark.sampled
 async def test_the_server_has_the_last_word(server, sql, monkeypatch):
     for rule in ("write_fault", "identity_fault"):
         monkeypatch.setattr(publications, rule, lambda *_: None)
@@ -133,6 +135,7 @@ async def test_a_table_with_heirs(server, sql):
     assert follower.ids == [1]
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize("skip", [False, True])
 async def test_another_table_in_our_publication(server, sql, skip):
@@ -149,6 +152,7 @@ async def test_another_table_in_our_publication(server, sql, skip):
     assert follower.ids == [1]
 
 
+@pytest.mark.sampled
 async def test_a_publication_of_all_tables(server, sql):
     await sql.execute("create table t (id int primary key, v int)")
     await server.administer("create publication p for all tables")
@@ -168,6 +172,7 @@ async def test_a_table_that_was_renamed_back(server, sql):
     assert [(change.table, change.key) for change in follower.seen] == [("orders", {"id": 1})]
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize("snapshot", [False, True])
 async def test_a_table_that_was_swapped(server, sql, snapshot):
@@ -203,6 +208,7 @@ async def test_a_column_that_was_restored(server, sql):
         await eventually(lambda: (seen, letters) == ([1], ["2"]))
 
 
+@pytest.mark.sampled
 async def test_a_publication_that_was_dropped(server, sql):
     follower = Follower(server, snapshot=True)
     await follower.run(sql)
@@ -216,6 +222,7 @@ async def test_a_publication_that_was_dropped(server, sql):
         await eventually(lambda: follower.ids == [1])
 
 
+@pytest.mark.sampled
 async def test_rights_of_the_user(server, sql):
     user = server.database
     await sql.execute("drop schema streamfw cascade")  # the new user migrates, and so owns the tables

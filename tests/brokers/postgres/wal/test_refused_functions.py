@@ -44,6 +44,7 @@ CASES = [(NAMES, "raises"), pytest.param(NAMES, "revoked", marks=pytest.mark.rep
 CASES += [pytest.param([name], "revoked", marks=pytest.mark.repetition) for name in NAMES]
 
 
+@pytest.mark.long
 @newest
 @pytest.mark.parametrize(("names", "how"), CASES, ids=lambda value: value[-1] if len(value) == 1 else None)
 async def test_changes_capture_and_the_outbox_go_on(server, migrated, sql, caplog, names, how):
@@ -109,6 +110,7 @@ async def test_a_new_slot_is_a_gap_as_long_as_one_fact_shows_it(server, migrated
     assert "seems to be new" in await sql.fetchval("select gaps::text from streamfw.slot_record")
 
 
+@pytest.mark.long
 async def test_a_crash_is_no_gap_if_the_server_does_not_tell_its_recovery(services_directory):
     with own(NEWEST, services_directory) as node:
         server = node.facts

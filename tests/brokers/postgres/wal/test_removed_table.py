@@ -12,6 +12,7 @@ from .mirrors import advised, caught_up, newest
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("migrated")]
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize("shards", [1, 2])
 async def test_the_start_warns_and_the_advice_works(server, sql, caplog, shards):

@@ -104,6 +104,7 @@ async def _until_refused(app):
             await asyncio.sleep(60)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("server", "counts"),
     [("database15", (1, 3, 2)), pytest.param("database", (4, 2, 5, 1, 2), marks=pytest.mark.repetition)],
@@ -149,6 +150,7 @@ async def test_a_process_that_stands_by_notices_the_new_number(server, sql, monk
     await refused
 
 
+@pytest.mark.sampled
 @newest
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 1)])
 async def test_waiting_changes_keep_their_ids_and_are_not_overtaken(server, sql, before, after):
@@ -219,6 +221,7 @@ async def test_refusals(server, sql):
     assert await _has_slots(sql, 1)
 
 
+@pytest.mark.long
 @pytest.mark.cases("repetition", before=3)
 @newest
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 2)])
@@ -248,6 +251,7 @@ async def test_the_command_may_end_at_each_statement(server, sql, monkeypatch, b
     assert statements > 10 and not await _gaps(sql)
 
 
+@pytest.mark.long
 @pytest.mark.repetition
 @pytest.mark.parametrize("way", ["log_host", "failover", "crash"])
 async def test_with_a_standby(way):
@@ -293,6 +297,7 @@ async def test_with_a_standby(way):
         assert not await _gaps(servers.primary)
 
 
+@pytest.mark.long
 @newest
 async def test_the_commands(server, sql, tmp_path):
     async def run(*arguments):

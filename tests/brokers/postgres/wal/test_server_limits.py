@@ -20,6 +20,7 @@ pytestmark = pytest.mark.slow
 SMALL = {"max_slot_wal_keep_size": "32MB", "min_wal_size": "32MB", "max_wal_size": "48MB", "wal_keep_size": "0"}
 
 
+@pytest.mark.long
 async def test_the_app_says_how_to_continue(tmp_path: Path) -> None:
     seen: list[int] = []
 

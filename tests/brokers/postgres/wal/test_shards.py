@@ -40,6 +40,7 @@ def _difference(found: list[str], expected: list[str]) -> str:
     return f"missing {missing[:5]}, {len(found) - len(set(found))} twice, at {place}: {found[place : place + 8]}"
 
 
+@pytest.mark.long
 async def test_processes_share_the_changes_of_a_table(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """More of them join while rows change. Every change is handled once, and those of a row in order. When they leave,
     the others take over."""
@@ -126,6 +127,7 @@ async def test_a_paused_subscriber_leaves_its_shards_to_others(server: Postgres,
         await eventually(lambda: (_shards(first), _shards(second)) == (2, 2))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("columns", "row"),
     [
@@ -205,6 +207,7 @@ async def test_existing_rows_of_all_shards(server: Postgres, sql: asyncpg.Connec
     assert operations.count("snapshot") <= 3000
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("step", ["resume", "lose"])
 async def test_a_suspended_shard_begins_nothing_when_another_one_goes_on(server, sql, step):
     begun = []

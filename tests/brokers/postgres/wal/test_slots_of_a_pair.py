@@ -102,6 +102,7 @@ async def follow(servers: Pair, block: str, conninfo: str) -> list[Any]:
     return [row[0] for row in rows]
 
 
+@pytest.mark.long
 async def test_the_recipe_keeps_the_existing_slots_of_wal_and_an_outbox(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,6 +143,7 @@ async def test_the_recipe_keeps_the_existing_slots_of_wal_and_an_outbox(
         assert shop.rows == shop.messages == {1, 2, 4}
 
 
+@pytest.mark.long
 async def test_the_primary_alone_shows_what_a_standby_lacks(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,6 +164,7 @@ async def test_the_primary_alone_shows_what_a_standby_lacks(
             await eventually(lambda: "names 'gone', which is no physical slot" in failover_warnings(caplog))
 
 
+@pytest.mark.long
 async def test_an_outbox_refuses_messages_without_its_slot_on_the_standby(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,6 +208,7 @@ async def test_an_outbox_refuses_messages_without_its_slot_on_the_standby(
         await refused(shop.worker(tables=False), "a vacuum on the primary has removed rows")
 
 
+@pytest.mark.long
 async def test_a_log_host_that_is_no_standby_of_the_url() -> None:
     async with pair() as servers, pair() as others:
         await servers.configure()
@@ -242,6 +246,7 @@ async def test_a_server_without_wal_senders(tmp_path: Path) -> None:
         await refused(Shop(server.facts.dsn).worker(tables=False), "max_wal_senders is 0")
 
 
+@pytest.mark.long
 async def test_a_relay_without_log_host_serves_a_publisher_with_it() -> None:
     async with pair() as servers:
         shop = Shop(servers.primary.facts.dsn)
@@ -285,6 +290,7 @@ async def test_a_lost_slot_refuses_messages_with_its_reason(kind: Kind, setting:
         await refused(shop.worker(tables=False), setting)
 
 
+@pytest.mark.long
 async def test_pg_upgrade_accepts_the_slots_after_a_stop() -> None:
     async with pair(BEFORE_UPGRADE, settings={"autovacuum": "off"}) as servers:
         primary, shop = servers.primary, Shop(servers.primary.facts.dsn)
@@ -303,6 +309,7 @@ async def test_pg_upgrade_accepts_the_slots_after_a_stop() -> None:
             await eventually(lambda: shop.rows == shop.messages == {1, 2})
 
 
+@pytest.mark.long
 async def test_a_capture_is_listed_on_request(monkeypatch) -> None:
     monkeypatch.setenv("STREAMFW_LIST_PROCESS", "true")
     async with pair() as servers:
@@ -311,6 +318,7 @@ async def test_a_capture_is_listed_on_request(monkeypatch) -> None:
             await a_process_is_listed(servers.primary)
 
 
+@pytest.mark.long
 async def test_the_command_before_an_upgrade_passes_other_writes_and_no_change() -> None:
     async with pair(BEFORE_UPGRADE, settings={"autovacuum": "off", "synchronous_commit": "off"}) as servers:
         primary, shop = servers.primary, Shop(servers.primary.facts.dsn)
@@ -327,6 +335,7 @@ async def test_the_command_before_an_upgrade_passes_other_writes_and_no_change()
         await servers.upgrade()
 
 
+@pytest.mark.long
 async def test_the_command_after_an_upgrade_publishes_generated_columns(caplog: pytest.LogCaptureFixture) -> None:
     async with pair(BEFORE_UPGRADE, settings={"autovacuum": "off"}) as servers:
         primary, shop = servers.primary, Shop(servers.primary.facts.dsn)

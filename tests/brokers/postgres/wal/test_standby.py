@@ -13,7 +13,7 @@ from tests.services.postgres_pair import pair
 from .kit import Order
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_changes_arrive_from_the_standby() -> None:
     """Also existing rows, which are copied from the primary."""
     copy: dict[int, str] = {}

@@ -24,6 +24,7 @@ from .test_slots_of_a_pair import TABLE, Shop
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("awaited", ["standby", "gone"])
 async def test_the_primary_restarts_while_its_readers_wait_for_a_standby(awaited: str) -> None:
     async with pair() as servers:
@@ -44,6 +45,7 @@ async def test_the_primary_restarts_while_its_readers_wait_for_a_standby(awaited
             await eventually(lambda: shop.rows == shop.messages == {1, 2}, 60)
 
 
+@pytest.mark.long
 async def test_an_outbox_refuses_messages_before_its_first_slot_although_the_standby_is_down() -> None:
     async with pair() as servers:
         await servers.configure()
@@ -67,6 +69,7 @@ async def test_an_outbox_refuses_messages_before_its_first_slot_although_the_sta
             await eventually(lambda: shop.messages == {1, 2})
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize("silently", [False, True])
 async def test_preparing_the_log_does_not_wait_for_a_standby(
     silently: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -92,6 +95,7 @@ async def test_preparing_the_log_does_not_wait_for_a_standby(
         assert "it waits for synchronized_standby_slots" in caplog.text
 
 
+@pytest.mark.long
 async def test_the_commands_show_what_they_can_of_a_standby(command: Any, monkeypatch) -> None:
     monkeypatch.setenv("STREAMFW_LIST_PROCESS", "false")  # a report of the process may or may not be in time
     async with pair() as servers:

@@ -105,6 +105,7 @@ async def test_other_tables_cost_no_review_each(server, sql, monkeypatch):
     assert len(reviews) <= 2
 
 
+@pytest.mark.sampled
 async def test_a_locked_table_holds_up_no_other_one(server, sql, monkeypatch, caplog):
     monkeypatch.setattr(reader, "_STATUS_INTERVAL", 0.05)
     reviews = counted(monkeypatch, routes, "review_publication")
@@ -246,6 +247,7 @@ def test_mistakes(sources, said):
         app.build()
 
 
+@pytest.mark.long
 async def test_other_encodings_and_prepared_transactions(services_directory):
     with own(NEWEST, services_directory, settings={"max_prepared_transactions": "1"}) as started:
         how = "template template0 encoding win1252 locale_provider libc locale 'C'"

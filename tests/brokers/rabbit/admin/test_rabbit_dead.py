@@ -56,6 +56,7 @@ async def test_a_stream_has_no_dead_letters_to_take(connection: RabbitConnection
     assert (connection.consuming.connection_count, connection.publishing.connection_count) == (1, 1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("part", ["message properties", "header table"])
 async def test_a_letter_that_cannot_be_read_stops_nobody(
     connection: RabbitConnection, rabbit: Rabbit, other: Raw, part: str
@@ -287,6 +288,7 @@ async def other_get(channel: AbstractChannel, queue: str) -> DeliveredMessage | 
 # ---------------------------------------------------------------------- what a person does
 
 
+@pytest.mark.long
 async def test_listing_takes_nothing_away_and_keeps_the_order(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     dead = f"{name}.dead"
@@ -298,6 +300,7 @@ async def test_listing_takes_nothing_away_and_keeps_the_order(connection: Rabbit
         await other.left(dead, 20)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("limit", "pages"), [(250, 4), (1, 1), (1000, 4)])
 async def test_letters_of_another_clients_queue_are_listed_in_pages(
     connection: RabbitConnection, other: Raw, written: list[str], limit: int, pages: int
@@ -335,6 +338,7 @@ async def test_a_quorum_queue_of_another_client_is_read_in_order_at_one_delivery
     assert max(int(str(headers.get("x-delivery-count", 0))) for headers in counts) <= 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -365,6 +369,7 @@ async def test_no_look_uses_up_the_delivery_limit_of_another_clients_queue(
     assert await letters.purge() == 1  # that takes no message
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("padding", "arguments"), [(50, {"dead_letter_exchange": "x" * 70}), (140, {}), (220, {})])
 async def test_no_look_uses_up_a_limit_that_long_names_hide(
     connection: RabbitConnection, other: Raw, padding: int, arguments: dict[str, Any]
@@ -587,6 +592,7 @@ async def test_a_requeue_keeps_the_order_of_each_origin_and_of_those_that_stay(
     assert [int(message.body) for message in requeued] == [n for n in range(900) if n % 3 != 2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("by", "most_repeated"), [("a cancellation", 0), ("a lost connection", 100)])
 async def test_an_interrupted_requeue_loses_nothing_and_repeats_little(
     connection: RabbitConnection, other: Raw, monkeypatch: pytest.MonkeyPatch, by: str, most_repeated: int

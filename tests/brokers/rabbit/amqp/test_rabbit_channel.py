@@ -459,6 +459,7 @@ async def test_an_unknown_tag_closes_the_channel_alone(rabbit: Rabbit) -> None:
         assert r.ends == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("by", ["the server", "us", "the library"])
 async def test_writing_all_around_a_close_does_not_cost_the_connection(rabbit: Rabbit, by: str) -> None:
     """A frame of ours behind a Channel.Close, or a CloseOk, is an error of the connection (504). Who closes writes in

@@ -136,6 +136,7 @@ trees: st.SearchStrategy[Any] = st.recursive(
 short = st.one_of(st.none(), st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=20))
 
 
+@pytest.mark.long
 @given(st.dictionaries(names, trees, max_size=6), short, short, short)
 def test_whatever_others_write_can_be_put_aside(
     table: dict[str, Any], content_type: str | None, correlation_id: str | None, reply_to: str | None

@@ -23,6 +23,7 @@ def broker_of(rabbit, first, **options):
     return RabbitBroker(rabbit.url.replace("@", f"@{first.host}:{first.port},"), **options)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("since", ["the start", "later"])
 async def test_further_connections_begin_with_the_host_that_answers(rabbit, first, other, monkeypatch, since):
     """The upkeep connects for each repair, and waits for one `connect_timeout`."""

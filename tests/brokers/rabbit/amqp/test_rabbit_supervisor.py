@@ -541,6 +541,7 @@ async def test_what_is_known_of_the_server(rabbit: Rabbit) -> None:
 # ---------------------------------------------------------------------- a node of our own
 
 
+@pytest.mark.long
 async def test_blocked(node: OwnRabbit) -> None:
     """The server says so to who publishes; who consumes, on another connection, goes on."""
     async with rig(node.facts) as publishes, rig(node.facts) as consumes:
@@ -588,6 +589,7 @@ async def test_closing_a_blocked_connection(node: OwnRabbit) -> None:
             await asyncio.to_thread(node.alarm, False)
 
 
+@pytest.mark.long
 async def test_a_node_that_is_restarted(node: OwnRabbit) -> None:
     """The connection comes back, and can consume again."""
     async with rig(node.facts) as r:

@@ -278,6 +278,7 @@ def cut(stream: bytes, places: Iterable[int]) -> list[bytes]:
     return [stream[a:b] for a, b in itertools.pairwise(borders)]
 
 
+@pytest.mark.long
 @settings(deadline=None, max_examples=100)
 @given(stream=streams(), places=st.lists(st.integers(0, 2**16), max_size=12))
 def test_any_stream_in_any_pieces_parses_as_by_the_library(stream: bytes, places: list[int]) -> None:

@@ -73,6 +73,7 @@ async def test_readers_at_the_same_time_find_all_notes(
             await book.close()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_orderly_stops_use_no_attempt_and_leave_no_note(connection: RabbitConnection, ordered_by: Any) -> None:
     name = new_name()

@@ -68,6 +68,7 @@ async def test_one_channel_is_too_few(rabbit: services.Rabbit, monkeypatch: pyte
                 pass
 
 
+@pytest.mark.long
 async def test_a_server_with_a_low_limit(services_directory: Path, caplog: pytest.LogCaptureFixture) -> None:
     with services.own(services_directory, settings={"channel_max": "4"}) as server:
         shop = Shop(server.facts.url, 9)

@@ -14,6 +14,7 @@ from tests.brokers.rabbit.rabbit_broker_kit import connected, member, outgoing, 
 from tests.helpers import eventually, pumps_of
 
 
+@pytest.mark.long
 async def test_restarts_make_no_dead_letters_of_waiting_messages(rabbit):
     async with connected(rabbit) as connection:
         for start in range(23):
@@ -23,6 +24,7 @@ async def test_restarts_make_no_dead_letters_of_waiting_messages(rabbit):
                 assert [delivery.body for delivery in await one.take(3)] == [b"0", b"1", b"2"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("existing", "options", "opened"),
     [
@@ -56,6 +58,7 @@ async def test_a_new_queue_gets_the_high_limit_only_if_its_crashes_can_be_counte
         assert source_of(one)._plan.delivery_limit == limit
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("source", ["orders", RabbitQueue("orders", retry=False)], ids=["usual", "no retry queues"])
 async def test_the_warning_comes_in_time_and_its_remedy_saves_the_others(rabbit, caplog, source):
     shipped = []

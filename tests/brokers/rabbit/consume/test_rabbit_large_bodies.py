@@ -24,6 +24,7 @@ def document(number):
     return bytes([number]) * (MB // 2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("source", "ordered_by", "have_returned"),
     [

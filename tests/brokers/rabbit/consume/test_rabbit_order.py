@@ -250,6 +250,7 @@ async def test_an_internal_error_keeps_the_order(own_rabbit: OwnRabbit) -> None:
     assert handled == list(range(20))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_suspected", [False, True])
 async def test_probes_do_not_use_up_the_delivery_limit(
     own_rabbit: OwnRabbit, is_suspected: bool, monkeypatch: pytest.MonkeyPatch
@@ -370,6 +371,7 @@ UNTIL_THE_STREAM_IS_GONE = (
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "ordered_by"), [("quorum", None), ("quorum", "key"), ("classic", None), (None, None)])
 async def test_a_queue_is_back_before_its_channel_hears_of_the_deletion(
     own_rabbit: OwnRabbit, kind: Kind | None, ordered_by: Literal["key"] | None

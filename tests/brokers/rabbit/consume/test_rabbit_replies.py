@@ -195,6 +195,7 @@ async def test_a_reply_to_somebody_who_is_gone_is_dropped(broker: RabbitBroker, 
         assert app.health().ok
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "forged",
     [

@@ -141,6 +141,7 @@ async def tried_twice(
         await taker.acknowledge(taken)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("gone", ["queue", "exchange", "end"])
 async def test_a_part_of_the_ladder_that_is_deleted_is_made_again_before_it_is_used(
     connection: RabbitConnection, other: Raw, gone: str, monkeypatch: pytest.MonkeyPatch

@@ -358,6 +358,7 @@ async def test_an_app_ends_with_a_clear_error_when_its_queue_is_gone(rabbit: Rab
         await lives()
 
 
+@pytest.mark.long
 @pytest.mark.repetition  # a rare fault, or a repetition with more processes
 async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRabbit) -> None:
     """Red while the server is away, green when there is a ConsumeOk again, and nothing lost."""

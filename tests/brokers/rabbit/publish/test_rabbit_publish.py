@@ -120,6 +120,7 @@ async def test_a_full_queue_takes_nothing_and_says_so(connection: RabbitConnecti
         assert await eventually(answered, message="the queue fills up") is Blocked
 
 
+@pytest.mark.long
 async def test_a_body_over_the_servers_limit_is_told_as_that(services_directory: Path) -> None:
     with services.own(services_directory, settings={"max_message_size": "100000"}) as own:
         await _too_large(own.facts)
@@ -307,6 +308,7 @@ async def test_a_connection_that_is_cut_with_answers_out(rabbit: Rabbit) -> None
         assert {b"before", b"after"} <= bodies <= {b"before", b"under way", b"after"}
 
 
+@pytest.mark.long
 async def test_a_server_that_is_away_is_unavailable_in_time(own_rabbit: OwnRabbit) -> None:
     async with (
         connected(own_rabbit.facts, publish_timeout=3.0, connect_timeout=3.0) as connection,

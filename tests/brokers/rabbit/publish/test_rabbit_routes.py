@@ -91,6 +91,7 @@ def taking(source: object, group: str) -> Any:
     return subscriber(source, group=group)(take)
 
 
+@pytest.mark.long
 async def test_memory_gives_to_whom_the_server_gives(rabbit: Rabbit) -> None:
     app = App(*(taking(*one) for one in bound()), brokers={"default": RabbitBroker(rabbit.url)}, name="shop")
     in_memory, on_the_server = await got(app, live=False), await got(app, live=True)

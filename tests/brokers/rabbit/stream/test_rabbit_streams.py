@@ -134,6 +134,7 @@ async def test_last_is_the_last_chunk(on: Desk) -> None:
         assert offsets(await one.take(1)) == [5]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("start", "expected"), [(0, 0), (3, 3), (5, 5), (1000, 5)])
 async def test_an_offset_or_the_nearest(on: Desk, start: int, expected: int) -> None:
     await on.make()
@@ -484,6 +485,7 @@ async def test_to_a_time(on: Desk) -> None:
         assert offsets(await one.take(5)) == [5, 6, 7, 8, 9]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("to", ["first", datetime(2026, 1, 1), {}, {1: 5}, {0: -1}, {0: "x"}, {0: True}, 5])
 async def test_what_is_no_place_is_refused(on: Desk, to: Any) -> None:
     async with reader(on) as one:
@@ -626,6 +628,7 @@ async def test_lanes(on: Desk, order: Any) -> None:
 # ------------------------------------------------------------------ another stream under the same name
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("offset", ["first", "next"])
 async def test_a_stream_that_was_not_there_any_more_is_read_from_its_beginning(
     rabbit: Rabbit, on: Desk, caplog: pytest.LogCaptureFixture, offset: Any

@@ -48,6 +48,7 @@ async def delete_exchange(other: Raw, monkeypatch: pytest.MonkeyPatch):
     return delete
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "source", "queue", "key"),
     [
@@ -92,6 +93,7 @@ async def test_what_was_declared_comes_back(
         await eventually(lambda: one.source.health().ok)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("exclusive", [False, True])
 async def test_an_exchange_that_is_deleted_during_the_repair_of_another_comes_back(
     rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch, exclusive: bool, delete_exchange

@@ -57,6 +57,7 @@ async def test_a_queue_of_another_type_is_told_as_that(connection: RabbitConnect
     assert "Say RabbitQueue(.., type=) as it is" in str(error)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("first", "second", "argument"),
     [

@@ -191,6 +191,7 @@ VALUES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "msgpack"])
 def test_the_codec_decodes_no_value_of_a_misfit(codec):
     decoders = {taken: codec.decoder(taken) for taken in VALUES}

@@ -36,6 +36,7 @@ async def of_batch(numbers: list[int]) -> None:
     await awaited(*numbers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("handler", "options"),
     [

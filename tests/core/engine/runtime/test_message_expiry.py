@@ -218,6 +218,7 @@ def test_wrong_options_are_refused(source, options, words):
         App(handle, broker="sqlite:////nowhere/queues.db").build()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run_in", ["thread", "process"])
 async def test_a_message_expires_while_it_waits_for_a_thread_or_a_child(tmp_path, run_in):
     handler = subscriber("others", run_in=run_in)(subscriber("jobs", run_in=run_in)(hold))

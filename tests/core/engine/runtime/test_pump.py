@@ -767,6 +767,7 @@ async def test_a_handler_that_blocks_for_ever_holds_up_no_other_worker() -> None
     assert done == 200
 
 
+@pytest.mark.slow
 @one_or_many
 async def test_other_tasks_get_their_turn(workers: int) -> None:
     """In CPU time of this process, so that a busy machine does not matter; the worst three turns are left out."""
@@ -793,6 +794,7 @@ async def test_other_tasks_get_their_turn(workers: int) -> None:
     assert len(gaps) > 100, "1,500 handlers of 0.2 ms are 300 slices of a millisecond"
 
 
+@pytest.mark.slow
 @either_way
 async def test_a_task_per_message(capabilities: Any) -> None:
     from streamfw.engine.assembly.calls.wrappers import in_own_task

@@ -115,6 +115,7 @@ async def test_an_idle_replica_gets_the_rest():
             assert total(idle, "acked") == 76
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.01, 0.2, 5])
 @pytest.mark.parametrize("busy", [1, 20])
 @in_virtual_time

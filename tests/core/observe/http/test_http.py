@@ -60,6 +60,7 @@ def post(url: str, token: str = TOKEN) -> tuple[int, Any]:
             return error.code, json.loads(error.read())
 
 
+@pytest.mark.slow
 def test_one_process(start: Start) -> None:
     running = start("service:app", "--http", "127.0.0.1:0", BODY="fine")
     running.until_noted("done")

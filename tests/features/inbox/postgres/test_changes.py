@@ -1,5 +1,7 @@
 """Changes keep apart under an inbox."""
 
+import pytest
+
 from streamfw import subscriber
 from streamfw.inbox import Inbox
 from streamfw_postgres import Wal
@@ -7,6 +9,7 @@ from tests.brokers.postgres.wal.kit import Order, app_of
 from tests.helpers import eventually
 
 
+@pytest.mark.sampled
 async def test_a_table_and_its_slot_that_are_created_again(server, sql):
     seen = []
     slots = "from pg_replication_slots where database = current_database()"

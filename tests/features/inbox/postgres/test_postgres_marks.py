@@ -81,6 +81,7 @@ async def test_a_lost_claim_only_reads(database: Postgres) -> None:
         await sql.close()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["KNOWN", "TAKEN", "CLAIM"])
 async def test_one_plan_serves_all_calls_and_any_size_of_the_table(database: Postgres, name: str) -> None:
     async with kit(database) as on:

@@ -112,6 +112,7 @@ async def test_a_slot_of_another_database_is_refused(url, database, other):
             await writer.publish("sold", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("broker", "emit"), [("db", False), ("default", False), ("default", True)])
 async def test_a_live_test_settles_what_was_committed(url, sql, database, broker, emit):
     seen = []

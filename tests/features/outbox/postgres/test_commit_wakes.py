@@ -86,6 +86,7 @@ async def test_every_driver_wakes_the_relay(url, sql):
                 await eventually(lambda number=number: number in target.numbers)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("source", "options"),
     [
@@ -193,7 +194,7 @@ async def test_a_silent_commit_is_found_by_the_polls_that_another_asks_for(url, 
         await eventually(lambda: seen == [1])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_transaction_can_still_be_prepared(services_directory):
     with services.own(services.NEWEST, services_directory, settings={"max_prepared_transactions": "2"}) as server:
         await migrate(PostgresBroker(dsn := server.facts.dsn))

@@ -30,6 +30,7 @@ def most(monkeypatch):
     return lambda: max(counts)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("blocking", [False, True])
 @pytest.mark.parametrize("default", ["another broker", "twin", "the store"])
 async def test_at_most_three(url, sql, most, default, blocking):

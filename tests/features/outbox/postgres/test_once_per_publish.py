@@ -112,6 +112,7 @@ async def test_a_row_whose_answer_is_lost_is_inserted_once_into_a_table_without_
     assert (await bank.fetchval("select count(*) from job"), await bank.fetchval(MARKS)) == (1, 1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("headers", ["headers", None])
 async def test_a_row_of_an_own_table_runs_again_after_it_was_reset_or_copied(url, other, bank, headers):
     await bank.execute("create table job (id serial primary key, body bytea, headers jsonb, done bool default false)")

@@ -24,6 +24,7 @@ SORTED = """select count(*) = 0 from streamfw.message m join streamfw.consumer c
   where c.queue = 'outbox.default' and c.grp = $1"""
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", emit=True)
 @pytest.mark.parametrize(
     ("emit", "groups", "name"), [(False, "aa", None), (False, "ab", "shop"), (True, "aa", "shop"), (True, "ab", None)]
@@ -65,6 +66,7 @@ async def test_a_worker_relays_for_web_apps_and_earlier_releases(url, sql):
     assert sorted(target.numbers) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_run", [False, True])
 async def test_rows_for_a_moved_broker_are_reported_until_it_has_an_alias(url, sql, caplog, has_run):
     before, target = app_of(url, Target("old"), "shop"), Target("new")
@@ -94,6 +96,7 @@ async def test_a_stuck_key_does_not_hold_that_of_another_app(url, sql):
             await eventually(lambda: len(free.got) == 20)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("emit", [False, True])
 @pytest.mark.parametrize("count", [200, pytest.param(15_000, marks=pytest.mark.repetition)])
 async def test_events_without_a_receiver_are_reported_and_stop_no_others(
@@ -147,6 +150,7 @@ async def test_two_addresses_of_one_broker_keep_the_order_of_parked_keys(url, sq
     assert sorted(targets[0].numbers, key=lambda number: number % 2) == [0, 2, 4, 9, 1, 3, 5]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ran_before", [False, True])
 async def test_a_relay_with_its_own_group_sends_once_across_its_upgrade(url, sql, ran_before):
     target = Target("a")

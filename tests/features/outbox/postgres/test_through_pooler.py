@@ -31,6 +31,7 @@ def pooled(url, database):
             assert [other.execute(LEFT).fetchone()[0] for _ in range(3)] == [[]] * 3
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("emit", [False, True])
 async def test_commits_wake_the_relay(url, pooled, database, emit):
     def app_of(relay, **options):
@@ -60,6 +61,7 @@ async def test_commits_wake_the_relay(url, pooled, database, emit):
             await eventually(lambda number=number: target.numbers == list(range(number + 1)))
 
 
+@pytest.mark.long
 async def test_stored_features_work_without_a_session(pooled, sql):
     fired, seen = [], []
 

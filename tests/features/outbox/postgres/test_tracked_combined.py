@@ -37,6 +37,7 @@ async def test_a_row_outlives_a_commit_that_fails(url, sql):
     assert rows == [1, 1, 1]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("broker", "form"), [("events", "lease"), ("db", "lease"), ("db", "rowlock")])
 async def test_a_publish_in_a_transaction_is_tracked_with_the_commit(url, sql, broker, form):
     @subscriber("orders", broker=broker, transactional="db", attempts=1)
@@ -73,6 +74,7 @@ async def test_one_id_for_two_names_and_a_duplicate_behind_an_inbox(url, sql):
     assert seen == [1]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("by_setting", [False, True])
 async def test_each_app_publishes_its_own_again_after_the_delay(url, sql, monkeypatch, by_setting):
     def app_of(target, **options):
@@ -120,6 +122,7 @@ async def test_a_store_that_is_away_is_unhealthy_and_logged_once(url, database, 
     assert caplog.text.count("reading tracked messages failed") == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["always", "tracked"])
 async def test_the_app_starts_and_stores_while_the_target_is_away(url, other, way):
     seen = []
@@ -147,6 +150,7 @@ async def test_the_app_starts_and_stores_while_the_target_is_away(url, other, wa
             await eventually(lambda: seen == [1] and app.health().ok)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("wait", [None, 5])
 async def test_an_untracked_publish_waits_until_the_stop_or_its_limit(url, unused_tcp_port, wait):
@@ -161,6 +165,7 @@ async def test_an_untracked_publish_waits_until_the_stop_or_its_limit(url, unuse
         await waiting
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["always", "tracked"])
 async def test_a_late_broker_gets_the_backlog_when_the_new_group_exists(url, other, way):
     seen = []

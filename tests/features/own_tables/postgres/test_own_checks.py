@@ -49,6 +49,7 @@ async def test_the_start_names_the_mistake(database, db, change, roles, words):
     assert words in await refusal(database, jobs("lease", **roles))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("change", "options", "advice"),
     [

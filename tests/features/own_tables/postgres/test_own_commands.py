@@ -36,6 +36,7 @@ async def failed_once(database, db, table, count):
         await eventually(lambda: db.fetchval("select count(*) = $1 from streamfw.message", count))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("done", [None, "done"])
 async def test_the_types_of_postgres_come_back_from_a_copied_letter(database, db, done):
     await db.execute(
@@ -86,6 +87,7 @@ class Mail(msgspec.Struct):
     tags: list[str] = []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("roles", "ordered_by"),
     [

@@ -9,6 +9,7 @@ from streamfw_postgres import PostgresBroker, QueueTable
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("key", [None, "customer"])
 async def test_a_row_that_a_process_holds_stays(database, migrated, key):
     table = QueueTable("job", id="id", form="advisory", key=key)

@@ -19,6 +19,7 @@ WAITS = {
 }
 
 
+@pytest.mark.sampled
 @every_form
 @pytest.mark.parametrize("wait", WAITS)
 async def test_an_outcome_that_waits_for_another_table_delays_no_other(database, db, form, wait, monkeypatch):

@@ -17,6 +17,7 @@ from .kit import QUICKLY, Job, every_form, fill, finished, jobs, running
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ['"a ""b"""."t"', '"a ""b""".t', 'a "b".t'])
 async def test_quotes_in_the_name_of_a_schema_and_of_a_value(database, db, name):
     await db.execute('''create schema "a ""b"""; set search_path = "a ""b""";
@@ -30,6 +31,7 @@ async def test_quotes_in_the_name_of_a_schema_and_of_a_value(database, db, name)
         await eventually(lambda: db.fetchval("select count(*) = 0 from t"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["lease", "advisory"])
 @pytest.mark.parametrize(("kind", "key"), [("citext", "(array['k', 'K'])[n % 2 + 1]"), ("numeric", "round(1, n)")])
 async def test_equal_keys_with_different_texts_keep_their_order(database, db, form, kind, key):
@@ -68,6 +70,7 @@ async def test_a_key_that_cannot_be_compared_is_refused(database, db, kind, word
     assert not asyncio.current_task().cancelling(), "a later timeout in this task could raise CancelledError"
 
 
+@pytest.mark.sampled
 @every_form
 async def test_a_trigger_that_skips_redundant_updates(database, db, form, caplog):
     await db.execute("""

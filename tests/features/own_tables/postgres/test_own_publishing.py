@@ -37,6 +37,7 @@ async def numbers(db):
     return await db.fetchval("select array(select n from job order by id)")
 
 
+@pytest.mark.sampled
 @every_form
 async def test_a_commit_wakes_another_process(database, db, form):
     @subscriber(jobs(form))
@@ -123,6 +124,7 @@ async def transaction_of(driver, database):
             await engine.dispose()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg", "psycopg2", "sqlalchemy asyncpg", "sqlalchemy psycopg"])
 async def test_using_needs_no_running_app_and_its_commit_wakes(database, db, driver):
     await db.execute(ODD_SQL)

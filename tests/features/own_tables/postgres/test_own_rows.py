@@ -38,6 +38,7 @@ class Wide:
     ratio: float
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "kind",
     [
@@ -64,6 +65,7 @@ async def test_the_row_is_the_message(database, db, kind):
     assert seen == [(*values, {"a": 1}, float("inf"))]
 
 
+@pytest.mark.sampled
 @every_form
 async def test_a_row_that_becomes_due_just_after_a_claim_does_not_wait_for_the_poll(database, db, form, monkeypatch):
     next_due, looks = OwnRows.next_due, []

@@ -65,6 +65,7 @@ async def take(reader, count):
     return found
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("broker", "order"), [("default", None), ("db", "key")])
 async def test_waiting_retries_are_listed(site, broker, order):
     source = Shared(Log(site.name)) if broker == "db" else Shared(Topic(site.name), store="db")
@@ -93,6 +94,7 @@ async def test_aborted_records_and_markers_are_skipped(site, kafka):
         assert ((await reader.status()).waiting, reader.scanner.dropped_count) == (0, 0)
 
 
+@pytest.mark.long
 async def test_a_parked_key_with_a_small_cache_and_retention(site, monkeypatch):
     monkeypatch.setattr(chunk_cache, "CACHE_BYTES", 1)
     await site.send(range(30_000))
@@ -108,6 +110,7 @@ async def test_a_parked_key_with_a_small_cache_and_retention(site, monkeypatch):
         assert await take(reader, 2) == [29_999, -1]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("truncated", "expected"), [("beginning", [10, 11, 12, 13]), ("end", [13])])
 async def test_a_topic_that_was_created_again_is_noticed_by_its_id(site, kafka, truncated, expected):
     await site.send([0])
@@ -126,6 +129,7 @@ async def test_a_topic_that_was_created_again_is_noticed_by_its_id(site, kafka, 
         assert await take(reader, len(expected)) == expected
 
 
+@pytest.mark.long
 async def test_two_groups_with_dead_letters_and_commands(site):
     seen, others = [], []
     source, admin = Shared(Topic(site.name), store="db"), site.connection
@@ -154,6 +158,7 @@ async def test_two_groups_with_dead_letters_and_commands(site):
     assert not await admin.peek(subscriptions[0])
 
 
+@pytest.mark.long
 async def test_commands_know_a_group_without_its_store(site):
     name, shared = site.name, Shared(Topic(site.name), store="db")
 
@@ -287,6 +292,7 @@ async def test_retries_that_the_consumer_group_has_left_since_the_take_over_are_
             pass
 
 
+@pytest.mark.long
 async def test_many_keys_in_turn_download_a_backlog_about_once(site, monkeypatch):
     for module in (chunk_cache, topic_log):
         monkeypatch.setattr(module, "CACHE_BYTES", 4 << 20)

@@ -67,6 +67,7 @@ def shop(database, tmp_path, monkeypatch):
     return Shop(database, tmp_path, monkeypatch)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_other_group", [False, True])
 @pytest.mark.parametrize(("old", "new"), [("log", "queue"), ("queue", "log")])
 async def test_the_steps_of_the_refusal_keep_every_message(shop, database, old, new, has_other_group):
@@ -89,6 +90,7 @@ async def test_the_steps_of_the_refusal_keep_every_message(shop, database, old, 
     assert sorted(shop.handled) == [1, 2, 3, 4]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("keeps_them", [True, False])
 async def test_a_queue_is_refused_while_a_log_keeps_messages_for_its_forgotten_group(shop, keeps_them):
     await shop.app("log").create_groups()

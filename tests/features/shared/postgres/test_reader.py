@@ -278,7 +278,7 @@ async def test_a_claim_without_an_answer_is_returned(site):
     assert [one.attempt for one in await reader.receive(1, LONG, wait=LONG)] == [1]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_answered_requests_survive_a_kill_of_the_server(own_postgres, site):
     site.database = own_postgres.facts
     await site.database.administer("alter system set wal_writer_delay = '10s'")

@@ -112,6 +112,7 @@ async def test_a_message_that_was_never_delivered_cannot_be_discarded_alone(site
     assert [one.message_id for one in await reader.receive(1, LONG)] == ["m1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [False, True])
 async def test_a_purge_takes_delayed_messages_only_from_the_only_group(site, others):
     await site.reader()

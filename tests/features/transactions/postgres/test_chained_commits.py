@@ -136,6 +136,7 @@ def loans(monkeypatch):
     return lent
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("orm", ORMS)
 async def test_a_backlog_needs_one_loan_and_a_commit_for_each_message(shop, loans, orm, source):
@@ -145,6 +146,7 @@ async def test_a_backlog_needs_one_loan_and_a_commit_for_each_message(shop, loan
     assert (len(loans), len(await shop.marks())) == (2, COUNT)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("orm", ["plain", *ORMS])
 async def test_a_failure_in_a_chain_concerns_only_its_message(shop, orm, source):
@@ -160,6 +162,7 @@ async def test_a_failure_in_a_chain_concerns_only_its_message(shop, orm, source)
     assert (service.calls, len(await shop.marks())) == (list(range(COUNT)), COUNT - len(mistakes))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("orm", ["plain", *ORMS])
 @pytest.mark.parametrize(("place", "repeats"), [(0, 1), (1, 0)], ids=["before the commit", "after it"])
@@ -178,6 +181,7 @@ async def test_a_cancel_in_a_chain_fails_only_an_uncommitted_message(shop, monke
     assert (sorted(await shop.sales()), len(service.calls), cancels) == (list(range(COUNT)), COUNT + repeats, [])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("orm", ORMS)
 async def test_a_transaction_that_no_handler_takes_stores_nothing(shop, monkeypatch, orm, source):
@@ -205,6 +209,7 @@ async def test_a_transaction_that_no_handler_takes_stores_nothing(shop, monkeypa
         assert await shop.waiting("orders") == list(range(4, COUNT))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("orm", ORMS)
 async def test_a_handler_has_the_settings_of_its_session(shop, orm, source):
@@ -218,6 +223,7 @@ async def test_a_handler_has_the_settings_of_its_session(shop, orm, source):
     assert service.values == ["7sfalse"] * (COUNT - 1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("orm", SESSIONS)
 @pytest.mark.parametrize(("level", "loan_count"), [("REPEATABLE READ", 2), ("SERIALIZABLE", 1 + COUNT)])
 async def test_each_transaction_has_the_level_of_the_engine(shop, loans, orm, level, loan_count):
@@ -226,6 +232,7 @@ async def test_each_transaction_has_the_level_of_the_engine(shop, loans, orm, le
     assert (service.values, len(loans)) == ([level.lower()] * COUNT, loan_count)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("orm", SESSIONS)
 async def test_a_session_that_was_kept_cannot_reach_the_next_transaction(shop, loans, orm):
     sessions = []
@@ -241,6 +248,7 @@ async def test_a_session_that_was_kept_cannot_reach_the_next_transaction(shop, l
     assert (await shop.sales(), len(loans)) == (list(range(COUNT)), 2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("orm", ["asyncpg", "psycopg"])
 @pytest.mark.parametrize("name", [*ENGINE_EVENTS, "after_commit", "after_transaction_end"])
 async def test_a_listener_of_the_program_hears_of_each_message(shop, loans, orm, name):
@@ -253,6 +261,7 @@ async def test_a_listener_of_the_program_hears_of_each_message(shop, loans, orm,
     assert heard >= set(range(1, COUNT))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [{"poolclass": NullPool}, {"pool_size": 1, "max_overflow": 0}])
 @pytest.mark.parametrize("orm", ["asyncpg", "psycopg"])
 async def test_a_pool_without_a_spare_connection_gets_each_one_back(shop, loans, orm, options):
@@ -260,6 +269,7 @@ async def test_a_pool_without_a_spare_connection_gets_each_one_back(shop, loans,
     assert len(loans) == 1 + COUNT
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("orm", ["plain", *ORMS])
 async def test_a_chain_ends_in_time(shop, monkeypatch, orm):
     """Postgres counts a session's writes, and so starts autovacuum, only when that is idle."""
@@ -269,6 +279,7 @@ async def test_a_chain_ends_in_time(shop, monkeypatch, orm):
     assert await shop.sales() == list(range(COUNT))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fails", [True, False])
 async def test_a_cursor_of_django_that_is_closed_late_harms_no_other_message(shop, fails):
     open_cursors = []
@@ -297,6 +308,7 @@ async def test_a_finalizer_in_the_event_loop_may_take_the_lock_of_psycopg(shop):
         assert (await script, is_locked) == ("SELECT 1", False)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["lease", "rowlock", "advisory"])
 async def test_a_connection_that_asyncpg_has_aborted_frees_its_slot(shop, form):
     """asyncpg skips its cleanup if the server's last error and the end of the socket arrive together."""
@@ -344,6 +356,7 @@ async def test_a_hook_of_django_runs_before_the_next_transaction(shop):
     assert seen == [(4, None), (8, None)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("orm", ["async psycopg", "psycopg"])
 async def test_our_statements_are_prepared_again_after_psycopg_has_dropped_them(shop, loans, caplog, orm):
     def roll_a_savepoint_back(session):

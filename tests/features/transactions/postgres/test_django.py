@@ -27,6 +27,7 @@ def model():
     return Sale
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("live", [True, False])
 @pytest.mark.parametrize("commit", [None, SharedCommit(4, 600)])
 async def test_rows_marks_and_publishes_commit_together(shop, commit, live):

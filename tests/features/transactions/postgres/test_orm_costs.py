@@ -51,6 +51,7 @@ async def test_one_prepared_statement_settles_and_marks(shop):
     assert sum(last) == sum(before) + 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options",
     [
@@ -102,6 +103,7 @@ def clear_info(_, record):
     record.info.clear()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("commit", [None, SharedCommit(2)], ids=["single", "shared"])
 @pytest.mark.parametrize("reset", [deallocate, clear_info])
 async def test_an_engine_may_reset_its_connections(shop, reset, commit):

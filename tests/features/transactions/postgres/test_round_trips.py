@@ -44,6 +44,7 @@ def passing(message, call_next):
     return call_next(message)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "source", "options", "ours"),
     [
@@ -89,6 +90,7 @@ async def test_a_message_costs_one_or_two_round_trips(shop, kind, source, option
     assert await shop.sales() == list(range(25))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_ids_stay_text(shop, form):
     ids = ["'", "\\", "\\'; select 1/0; --", '"', "a,b}", "null", " ", "$1 %s", "é☃", "x" * 700]
@@ -160,6 +162,7 @@ async def test_a_handler_that_deallocates_or_times_out_harms_no_other(shop):
     assert (sorted(await shop.sales()), await shop.waiting("orders.dead")) == ([0, 1, 3], [2])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_inbox", [False, True])
 async def test_a_commit_that_begins_the_next_transaction_keeps_both_apart(shop, has_inbox):
     await shop.sql.execute("alter table sale add unique (n) deferrable initially deferred")
@@ -192,6 +195,7 @@ async def test_a_commit_that_begins_the_next_transaction_keeps_both_apart(shop, 
     assert await shop.marks() == {f"m{n}" for n in await shop.sales() if has_inbox}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("end", "sales"), [("commit", [0, 1, 3]), ("rollback", [0, 1, 2, 3])])
 async def test_a_commit_does_not_wait_for_a_copy_of_the_next_message(shop, end, sales):
     @subscriber("orders", transactional=True, attempts=1, prefetch=50, middleware=[Inbox()])
@@ -248,6 +252,7 @@ async def test_a_mark_that_was_predicted_wrongly_is_not_stored(shop):
     assert len(sessions) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("error", [KeyError, asyncio.CancelledError])
 async def test_a_key_that_fails_for_the_next_message_does_not_fail_this_one(shop, error):
     def key(message):

@@ -66,6 +66,7 @@ def handler_of(kind, work, **options):
     return subscriber("orders", **{"transactional": True, **options})(in_thread if "def" in kind else in_loop)
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", kind=["def", "def psycopg"])
 @pytest.mark.cases("repetition", form="lease")
 @pytest.mark.parametrize(("commit", "form"), [(None, "rowlock"), (SharedCommit(4, 600), "lease")])
@@ -108,6 +109,7 @@ async def test_rows_marks_and_publishes_commit_together(shop, kind, commit, form
     assert "session.begin_nested()" in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS[2:])
 async def test_the_engine_keeps_its_isolation_and_needs_the_brokers_database(shop, kind):
     seen = []
@@ -121,6 +123,7 @@ async def test_the_engine_keeps_its_isolation_and_needs_the_brokers_database(sho
             await shop.drain(shop.app(sell, components=given))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS[2:])
 async def test_a_connection_that_was_lost_while_idle_leaves_the_engines_pool(shop, kind):
     pids = []
@@ -215,6 +218,7 @@ async def test_a_test_gives_its_own_session_and_pool():
 class Special(AsyncSession): ...
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("place", "hint", "options", "words"),
     [

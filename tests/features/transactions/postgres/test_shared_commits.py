@@ -21,6 +21,7 @@ TEN = SharedCommit(10, within=600)
 INSERT = "insert into sale (n) values ($1)"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_the_count_ends_a_transaction(shop, form):
     @subscriber("orders", transactional=True, commit=TEN, prefetch=50)
@@ -44,6 +45,7 @@ async def test_the_time_ends_it_and_the_rest_is_not_marked(shop):
     assert max(await shop.commits()) <= 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fault", ["raises", "outcome", "swallowed", "deferred", "cancelled", "connection"])
 async def test_only_the_message_that_fails_is_charged(shop, fault):
     await shop.sql.execute("alter table sale add unique (n) deferrable initially deferred")
@@ -78,6 +80,7 @@ async def test_only_the_message_that_fails_is_charged(shop, fault):
     assert (await shop.waiting("orders.dead"), await shop.marks()) == ([4], {f"m{n}" for n in good})
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", mode=["done", "claim"])
 @pytest.mark.parametrize("mode", ["transactional", "done", "claim"])
 async def test_order_with_failures_and_duplicates(shop, mode):
@@ -94,6 +97,7 @@ async def test_order_with_failures_and_duplicates(shop, mode):
     assert sorted(await shop.sales(), key=lambda n: n % 13) == sorted(range(80), key=lambda n: n % 13)
 
 
+@pytest.mark.sampled
 @pytest.mark.cases("slow", statement=["rollback; begin", "rollback"])
 @pytest.mark.parametrize("inbox", [False, True])
 @pytest.mark.parametrize("statement", ["commit", "rollback", "rollback; begin"])

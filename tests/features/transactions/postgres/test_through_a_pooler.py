@@ -19,6 +19,7 @@ union all select name, setting from pg_settings where source = 'session'
   and (name, setting) <> ('transaction_isolation', 'read committed')"""
 
 
+@pytest.mark.sampled
 @pytest.mark.pgbouncer
 @pytest.mark.parametrize("commit", [None, SharedCommit(4)])
 @pytest.mark.parametrize("kind", ["plain", "async", "def"])

@@ -123,6 +123,7 @@ def test_a_thread_that_has_moved_on_is_not_interrupted():
     assert not _raise_if_still_in(sys._getframe(), threading.get_ident())
 
 
+@pytest.mark.slow
 def test_no_interruption_escapes_from_tasks_that_end_at_any_moment():
     current = [TaskCall("a")]
 
