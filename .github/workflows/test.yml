@@ -49,4 +49,23 @@ jobs:
         with:
           go-version: "1.27"
           cache: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE" # it belongs to another user than root
       - run: make ${{ matrix.target }}
+
+  matrix: # what is too dear for each change
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    container:
+      image: python:3.14-bookworm
+      options: --init
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.27"
+          cache: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make matrix

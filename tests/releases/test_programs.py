@@ -115,6 +115,7 @@ def assert_refused_and_upgraded(release, name, tmp_path):
     assert upgraded.keys() >= before.keys()
 
 
+@pytest.mark.timeout(1200)  # it runs all pages, each in a process
 def test_the_pages(release, tmp_path):
     pages = [release.folder / "README.md", *sorted(release.folder.glob("docs/**/*.md"))]
     pages.remove(release.folder / "docs/tutorial.md")  # its files change from step to step
