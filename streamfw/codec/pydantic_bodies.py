@@ -138,10 +138,13 @@ def is_pydantic_constraint(part: Any) -> bool:
     return not isinstance(part, type) and (_has_pydantic_schema(part) or _from_pydantic(type(part)))
 
 
-def walk_annotation(annotation: Any, is_leaf: Callable[[object], bool] | None = None) -> Iterator[Any]:
+def walk_annotation(
+    annotation: Any, *, is_leaf: Callable[[object], bool] | None = None, into_new_types: bool = False
+) -> Iterator[Any]:
     """Yield the classes in an annotation and the metadata of every `Annotated`, including the fields of its classes.
 
-    A part for which `is_leaf` is true is yielded whole, with its type arguments.
+    A part for which `is_leaf` is true is yielded whole, with its type arguments. The choice of a library does not
+    look `into_new_types`, because that would change the form in which waiting messages were written.
     """
     pending = [annotation]
     seen = set[int]()
@@ -157,7 +160,7 @@ def walk_annotation(annotation: Any, is_leaf: Callable[[object], bool] | None = 
             pending.append(part.__origin__)
         elif get_origin(part) is typing.Literal:  # its arguments are values, not types
             continue
-        elif isinstance(part, typing.NewType):
+        elif into_new_types and isinstance(part, typing.NewType):
             pending.append(part.__supertype__)
         elif is_alias(get_origin(part) or part):
             pending += get_args(part)

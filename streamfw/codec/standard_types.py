@@ -44,7 +44,7 @@ def is_standard_type(annotation: object) -> bool:
 
 def standard_types_in(annotation: object) -> list[object]:
     """Return these types in an annotation, with their arguments."""
-    return list(filter(is_standard_type, walk_annotation(annotation, is_leaf=is_standard_type)))
+    return list(filter(is_standard_type, walk_annotation(annotation, is_leaf=is_standard_type, into_new_types=True)))
 
 
 def check_standard_types(annotation: object) -> None:
@@ -52,7 +52,8 @@ def check_standard_types(annotation: object) -> None:
     for standard_type in standard_types_in(annotation):
         has_variables = getattr(standard_type, "__parameters__", ())
         # pydantic would read msgspec's Base64 as text, and would ignore its constraints.
-        needs_msgspec = any(part is bytes or isinstance(part, msgspec.Meta) for part in walk_annotation(standard_type))
+        parts = walk_annotation(standard_type, into_new_types=True)
+        needs_msgspec = any(part is bytes or isinstance(part, msgspec.Meta) for part in parts)
         if has_variables or needs_msgspec:
             raise TypeError(f"{standard_type} works only in a pydantic model: use one, or a list or a dict")
         lenient_validator(standard_type)
@@ -64,16 +65,18 @@ def decode_hook(parts: AnnotationParts | None) -> DecodeHook:
     It always handles the fake dates of freezegun, because msgspec remembers a class's annotations as it first saw them.
     """
     decode_other = decode_date if parts is None else pydantic_dec_hook(parts)
-    validators: dict[object, Callable[[object], object]] = {}
+    # A type may not be hashable. So the key is its `id`, and the value keeps the type alive.
+    validators: dict[int, tuple[object, Callable[[object], object]]] = {}
 
     def decode(cls: Any, value: object) -> object:
         if not is_standard_type(cls):
             return decode_other(cls, value)
         if type(value) is cls:  # a column's value, which the driver has converted
             return value
-        if cls not in validators:
-            validators[cls] = lenient_validator(cls)
-        return validators[cls](value)
+        if id(cls) not in validators:
+            validators[id(cls)] = (cls, lenient_validator(cls))
+        _, validate = validators[id(cls)]
+        return validate(value)
 
     return decode
 

@@ -75,7 +75,7 @@ def _describe_msgspec(error: msgspec.DecodeError) -> str:
     match = _MSGSPEC_PATH.search(text)
     path = match[0] if match else ""
     if details := _details_of_pydantic(error.__cause__):  # from the hook
-        return _describe_pydantic(details[0]).removesuffix(" - at `$`") + path
+        return _describe_pydantic(details[0]).rpartition(" - at ")[0] + path
     if error.__cause__ is not None:  # from `__post_init__`
         return f"a validator has raised {_class_and_line(error.__cause__)}{path}"
     if _MSGSPEC_WITHOUT_VALUE.fullmatch(text.removesuffix(path)):

@@ -39,7 +39,7 @@ def test_a_list_takes_each_value_of_a_header(project):
     project.add("headers")
     assert project.run("python", "several_values.py").splitlines() == [
         "['gift'] (1, 2) [IPv4Address('192.0.2.1'), IPv4Address('192.0.2.2')] IPv4Address('192.0.2.2') "
-        "['admin', 'banned']"
+        "['admin', 'banned'] ['a']"
     ]
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Annotated, NewType
 
 import msgspec
+import pydantic
 import pytest
 
 from streamfw.codec import JsonCodec, MsgpackCodec, undecoded
@@ -35,6 +36,16 @@ UPLOAD = Upload(Path("a.png"), IPv4Address("192.0.2.1"), deque([1]), b"\x89")
 @pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "msgpack"])
 def test_they_arrive_beside_bytes(codec):
     assert codec.decoder(Upload)(codec.encode(UPLOAD)) == UPLOAD
+
+
+def test_a_new_type_of_pydantic_leaves_the_form_of_bytes_alone():
+    codec = JsonCodec()
+    decode = codec.decoder(dict[NewType("UserId", pydantic.PositiveInt), bytes])
+    assert decode(codec.encode({1: b"hi"})) == {1: b"hi"}
+
+
+def test_a_type_need_not_be_hashable():
+    assert JsonCodec().decoder(deque[Annotated[int, {"unit": "g"}]])(b"[1]") == deque([1])
 
 
 def test_a_row_has_them_as_text_or_as_the_driver_made_them():

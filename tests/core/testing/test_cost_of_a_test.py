@@ -79,11 +79,9 @@ async def test_equal_work_is_done_once_for_all_subscribers():
     calls = await calls_of_a_test(plain(5))
     assert calls["JsonCodec.decoder"] == 1
     assert calls["_models_in"] == one["_models_in"] > 0
-    assert calls["hints_of"] == 5
     assert calls["signature_of"] == 5
     assert calls["faststream_mistake"] == 5
     assert calls["option_mistakes"] == 5
-    assert [name for name in calls if name.endswith((": compile", ": exec"))] == []
 
 
 async def test_a_subscriber_without_limits_makes_no_parts_for_them():

@@ -52,7 +52,7 @@ async def pages_and_list(url, name):
         return pages, [letter.message_id for letter in await letters.list(1000)]
 
 
-@pytest.mark.repetition
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql", "kafka", "rabbit", "redis", "nats"])
 def test_the_commands_see_the_letters_of_all_pages(kind, url, tmp_path, monkeypatch):
     for size in PAGE_SIZES:

@@ -55,7 +55,7 @@ async def with_backlog(server, handler, count=COUNT):
     return lambda: running(handler)
 
 
-@pytest.mark.repetition
+@pytest.mark.sampled
 @pytest.mark.parametrize("fills", ["before", "meanwhile"])
 async def test_messages_pass_retries_and_dead_letters(server, fills):
     attempts = defaultdict(list)
@@ -112,7 +112,7 @@ async def test_messages_pass_hundreds_of_dead_letters(server):
         await eventually(lambda: not pump.in_flight and app.health().ok)
 
 
-@pytest.mark.repetition
+@pytest.mark.sampled
 async def test_a_stop_leaves_waiting_retries_to_the_next_process(server):
     failed, handled = set(), set()
     is_mended = False

@@ -58,7 +58,8 @@ async def failing(stack, app, cable, fault):
     return sent + await publish(app, ["placed", "ship"], [1], KEYS)
 
 
-@pytest.mark.long
+@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.cases("slow", site=["postgres", "postgres-wal"])
 @pytest.mark.cases("slow", fault=["hanging", "unseen"])
 @pytest.mark.cases("slow", other_address=True)

@@ -224,7 +224,7 @@ def _all_of(queue):
 REPETITIONS = [pytest.param(range(first, first + 8), 20, marks=pytest.mark.repetition) for first in range(4, 100, 8)]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.parametrize(("seeds", "rounds"), [(range(4), 6), *REPETITIONS], ids=str)
 async def test_operators_lose_and_repeat_nothing(other, store, tmp_path, seeds, rounds):

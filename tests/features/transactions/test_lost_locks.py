@@ -93,7 +93,7 @@ async def test_an_ordered_handler_keeps_its_key_after_its_connection_is_cut(site
         await eventually(lambda: "taken over" in order.events or site.sales() == [1])
 
 
-@pytest.mark.repetition
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_outlasted_lease", [False, True])
 @cases(
     ["mysql, standard, async session", "postgres, own, raw"],

@@ -7,9 +7,9 @@ then runs for each message.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Sequence, Set
+from collections.abc import Callable, Collection, MutableSequence, MutableSet, Sequence, Set
 from functools import partial
-from typing import Annotated, Any, Final, get_origin
+from typing import Annotated, Any, Final, NewType, get_origin
 
 import msgspec
 
@@ -29,8 +29,7 @@ from streamfw.errors import ArgumentError
 from streamfw.errors.message_errors import with_log_text
 from streamfw.message import Headers
 
-_COLLECTIONS: Final = (list, tuple, set, frozenset, deque, Collection, Sequence, Set)
-_VALIDATORS_OF_RAW_INPUT: Final = {"BeforeValidator", "PlainValidator", "WrapValidator"}  # of pydantic
+_COLLECTIONS: Final = (list, tuple, set, frozenset, deque, Collection, Sequence, MutableSequence, Set, MutableSet)
 
 
 def with_constraints(value_type: Any, markers: tuple[Any, ...]) -> Any:
@@ -93,12 +92,20 @@ def _header_text(headers: Headers, name: str) -> str:
     return (headers.raw(name) or b"").decode()
 
 
-def _takes_each_value(value_type: object) -> bool:
-    """Return whether a type is a collection. One with a validator for the raw input gets the text, to split it."""
-    if any(type(part).__name__ in _VALIDATORS_OF_RAW_INPUT for part in walk_annotation(value_type)):
-        return False
-    bare_type = without_none(split_markers(value_type)[0])
+def _takes_each_value(value_type: Any) -> bool:
+    """Return whether a type is a collection. One that parses its input, as by `BeforeValidator`, gets the text."""
+    value_type = without_none(value_type)
+    if isinstance(value_type, NewType):
+        return _takes_each_value(value_type.__supertype__)
+    bare_type, markers = split_markers(value_type)
+    if markers:
+        return not any(map(_may_parse_input, markers)) and _takes_each_value(bare_type)
     return (get_origin(bare_type) or bare_type) in _COLLECTIONS
+
+
+def _may_parse_input(marker: object) -> bool:
+    """Return whether a marker may change what pydantic takes as input. A constraint has no schema of its own."""
+    return hasattr(marker, "__get_pydantic_core_schema__") and type(marker).__name__ != "AfterValidator"
 
 
 def _needs_pydantic(value_type: object) -> bool:
@@ -107,7 +114,7 @@ def _needs_pydantic(value_type: object) -> bool:
 
 def _collection_converter(name: str, value_type: Any) -> Callable[[Headers], Any]:
     """Return a function that reads all values of the header, as FastAPI does for a list."""
-    takes_bytes = bytes in walk_annotation(value_type)
+    takes_bytes = bytes in walk_annotation(value_type, into_new_types=True)
     validate: Callable[[object], object] = partial(msgspec.convert, type=value_type, strict=False, dec_hook=decode_date)
     if _needs_pydantic(value_type):
         validate = lenient_validator(value_type)

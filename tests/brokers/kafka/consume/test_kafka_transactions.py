@@ -182,7 +182,7 @@ async def test_a_transaction_commits_no_offset_behind_an_open_message(
     await eventually(is_committed)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_a_producer_that_was_fenced_repeats_nothing_that_is_seen(kafka: Kafka) -> None:
     """Somebody starts a producer with our transactional ids, as a new owner of the partitions would."""
     orders, receipts = new_name("orders"), new_name("receipts")

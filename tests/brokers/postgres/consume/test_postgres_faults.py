@@ -99,7 +99,7 @@ async def test_a_restart_in_the_middle_loses_nothing(own_postgres: OwnPostgres) 
         assert bodies(await _again(source, lambda: fetch(source)))[0] == b"more"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_a_crash_of_the_server_in_the_middle_loses_nothing(own_postgres: OwnPostgres) -> None:
     async with kit(own_postgres.facts, poll=0.2) as on:
         source = await on.open("q")

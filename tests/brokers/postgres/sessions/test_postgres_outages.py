@@ -41,7 +41,7 @@ async def on(database: Postgres) -> AsyncIterator[Kit]:
 # ------------------------------------------------------------------ transactions
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.repetition
 @pytest.mark.cases("repetition", options={})  # the ordered case has the same faults
 @pytest.mark.parametrize(
