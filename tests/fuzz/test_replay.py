@@ -10,6 +10,7 @@ from streamfw_postgres.wal.values import parse_hstore
 from .inputs import FINDS, TARGETS, bounded, seeds_of
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 def test_seeds(name):
     seeds = seeds_of(name)

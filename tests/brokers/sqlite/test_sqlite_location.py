@@ -127,6 +127,7 @@ def test_a_warning_is_logged_once_also_by_a_program_that_never_connects(file, mo
     assert caplog.text.count("network file system") == 1
 
 
+@pytest.mark.slow
 def test_check_warns_without_creating_the_file(file, mounts, monkeypatch):
     mounts(ROOT, mount(file.path.resolve().parent, "nfs4"))
     program = f"from streamfw import App\napp = App(brokers={{'default': {file.url!r}}})"

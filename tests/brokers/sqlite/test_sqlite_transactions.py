@@ -39,6 +39,7 @@ def alias(file):
     return alias_of(file.url)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", [None, SharedCommit(4)])
 @pytest.mark.parametrize("kind", ["own", "async session", "session", "django"])
 async def test_writes_publishes_and_the_settlement_are_one_commit(file, app, alias, kind, commit):

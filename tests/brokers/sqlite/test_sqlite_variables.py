@@ -52,6 +52,7 @@ async def test_an_ordered_subscriber_with_many_workers(file):
         await worked_off(lambda: len(file.bodies()))
 
 
+@pytest.mark.slow
 @pytest.mark.cases("slow", own=True)
 @pytest.mark.parametrize("own", [False, True], ids=["standard", "own"])
 async def test_large_claims_settlements_and_commands(file, own):

@@ -57,6 +57,7 @@ async def test_a_delayed_message_before_a_backlog_is_found(file, marks_at_once):
         assert await handled(source) == ["late0"]
 
 
+@pytest.mark.slow
 async def test_more_keys_may_wait_than_a_statement_has_values(file):
     async with file.broker().connect() as connection:
         source = await connection.open(Subscription("q", ordered_by="key"))

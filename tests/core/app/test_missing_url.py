@@ -122,6 +122,7 @@ async def test_memory_by_name_and_test_apps_need_nothing_more(caplog, monkeypatc
     assert caplog.messages == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["using", "always", "delay", "handler"])
 async def test_the_outbox_keeps_its_messages_for_a_process_with_the_url(way, db, tmp_path):
     handled = []

@@ -245,6 +245,7 @@ async def test_a_lifespan_subscribes_in_each_run():
         app.subscribe(ship, tenant="a")
 
 
+@pytest.mark.slow
 async def test_an_unavailable_queue_delays_the_start_no_longer_than_wait(monkeypatch):
     async def unavailable(_):
         raise BrokerUnavailable("no leader")

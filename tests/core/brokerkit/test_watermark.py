@@ -114,6 +114,7 @@ def test_many_more_runs_against_a_set() -> None:
     run_state_machine_as_test(AgainstASet, settings=settings(TestAgainstASet.settings, max_examples=150))
 
 
+@pytest.mark.slow
 @given(st.permutations(range(50)))
 def test_any_order_of_settlement_ends_at_the_end(order: list[int]) -> None:
     mark = Watermark(1000)

@@ -329,6 +329,7 @@ def test_the_configured_options_stay_with_their_kind_of_broker(
     assert "33 bytes" in run("check", f"{module}:app", "--broker", "memory://other", "--all")[1]
 
 
+@pytest.mark.slow
 def test_a_move_says_what_would_change(run: Run, module: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """To a broker that keeps less: neither order, nor transactions, nor counts across a crash."""
     point = EntryPoint("poor", f"{__name__}:PoorBroker", "streamfw.brokers")
@@ -386,6 +387,7 @@ stored = App(mail, bill, pay, tick, name="default", brokers=brokers | {"db": "po
 """
 
 
+@pytest.mark.slow
 def test_a_move_names_what_the_build_cannot_see(run: Run, module: str, tmp_path: Path) -> None:
     (tmp_path / f"{module}.py").write_text(LATER)
     code, text, _ = run("check", f"{module}:app", "--broker", "kafka://there")
@@ -492,6 +494,7 @@ def test_creating_groups_says_what_it_did(run: Run, module: str, tmp_path: Path)
     assert "left out: the configuration disables bill." in text
 
 
+@pytest.mark.slow
 def test_a_move_that_changes_nothing(run: Run, module: str) -> None:
     text = run("check", f"{module}:app", "--broker", "memory://there")[1]
     assert "Nothing would change for ship, bill." in text
@@ -509,6 +512,7 @@ def test_attempts_of_ordered_subscribers_on_postgres(run: Run, module: str) -> N
     assert "counted by the broker: a crash does not start the count again" in of_others
 
 
+@pytest.mark.slow
 def test_a_broker_that_is_not_installed(run: Run, module: str) -> None:
     code, text, error = run("check", f"{module}:app", "--broker", "nowhere://user:hidden@host")
     assert code == 1

@@ -54,6 +54,7 @@ def commands_with_an_app(command, words=()):
         yield from commands_with_an_app(subcommand, (*words, name))
 
 
+@pytest.mark.slow
 def test_each_command_that_takes_an_app_reads_the_variable(monkeypatch):
     monkeypatch.setenv("STREAMFW_APP", '"daily:app"\r')  # as a file of variables may leave it
     apps = {}
@@ -90,6 +91,7 @@ def test_the_command_line_overrides_the_variable(monkeypatch, variable, words):
     assert run(*words.split()) == (0, "orders.dead is empty.\n", "")
 
 
+@pytest.mark.slow
 def test_each_command_leaves_the_variable_out_beside_a_broker(monkeypatch):
     monkeypatch.setenv("STREAMFW_APP", "daily:app")
     apps = {}
@@ -235,6 +237,7 @@ def test_dlq_and_status_agree_on_the_letters_in_the_store(name, is_forgotten, ne
     assert run(*shlex.split(command))[1].count(f"refused on {OLD}") == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["orders.dead", "failed"])
 def test_jobs_retry_names_the_letter_that_a_move_has_left_in_the_store(name):
     @subscriber("orders", dead_letter=name)

@@ -23,6 +23,7 @@ def run(url):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["list", "show", "errors", "requeue --all", "purge --all --yes", "purge --all", "list --json"]
 )

@@ -72,6 +72,7 @@ def test_no_text_of_a_user_begins_a_line(url, monkeypatch):
         assert len(out) < 3_000_000, command  # indented, the nested body has 32 MB
 
 
+@pytest.mark.slow
 def test_a_long_input_is_shortened_and_whole_in_json(url):
     assert "These are the first 100,000 bytes" in runner()("jobs", "show", "done long", "--broker", url)[1]
     assert json.loads(runner()("jobs", "show", "dead", "--broker", url, "--json")[1])["input"] == json.loads(DEEP)

@@ -44,6 +44,7 @@ def test_one_message_for_each_line(url, monkeypatch, encoding, end, chunk):
     assert [(one.message_id, one.key) for one in kept(url, "orders")] == [(one, "k") for one in out.split()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bad", "said"),
     [

@@ -65,6 +65,7 @@ def test_publish_refuses_the_id_of_a_cancelled_job(url, tmp_path, monkeypatch):
     assert runner()(*publish, "unused")[:2] == (0, "unused\n")
 
 
+@pytest.mark.slow
 def test_list(url, ids):
     def listed(*options):
         code, out, error = runner()("jobs", "list", "--broker", url, *options)
@@ -120,6 +121,7 @@ def test_the_purge_of_a_final_message_releases_its_set(url, requeued):
     assert sql("jobs.db", held) == [(0,)]
 
 
+@pytest.mark.slow
 def test_the_store_is_found(url, ids, tmp_path, monkeypatch):
     def show(*options):
         code, out, error = runner()("jobs", "show", ids["done"], *options)

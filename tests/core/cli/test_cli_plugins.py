@@ -89,6 +89,7 @@ main(["postgres", "migrate"])"""
     assert ended.stderr == "error: this needs asyncpg; install it with: pip install 'streamfw[postgres]'\n"
 
 
+@pytest.mark.slow
 def test_only_the_old_import_paths_of_the_core_name_a_broker_package():
     packages = "|".join(path.parent.name for path in ROOT.glob("streamfw_*/__init__.py"))
     files = list((ROOT / "streamfw").rglob("*.py"))

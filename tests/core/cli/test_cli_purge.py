@@ -103,6 +103,7 @@ def test_an_app_whose_group_has_never_run_does_not_purge_another_group(shop):
     assert audit.waiting("audit") == [id]
 
 
+@pytest.mark.slow
 def test_a_dead_letter_returns_to_its_group_alone(shop):
     shop = shop("shop", "audit")
     id, where = shop.publish(), ("--group", "shop", *shop.app)
@@ -131,6 +132,7 @@ def test_discard_frees_a_unique_key_and_needs_force_for_a_claimed_message(shop):
     assert shop.do(claim).how == "new"
 
 
+@pytest.mark.slow
 def test_messages_in_the_store_go_with_their_only_group(shop):
     shop = shop("shop", store="db")
     first, second = shop.publish(delay=600), shop.publish(delay=600)
@@ -200,6 +202,7 @@ def test_a_dead_letter_needs_a_group(shop):
     assert code == 1 and "no group reads 'orders', so a dead letter could not be retried" in " ".join(said.split())
 
 
+@pytest.mark.slow
 def test_what_remains_is_listed_until_it_is_purged(shop):
     shop = shop("shop")
     first, _ = shop.publish(), shop.publish(delay=600)

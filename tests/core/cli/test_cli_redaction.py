@@ -41,6 +41,7 @@ def test_shown(url: str, shown: str) -> None:
     assert redact(url) == shown
 
 
+@pytest.mark.slow
 @given(password=st.text(st.characters(min_codepoint=33, max_codepoint=126, exclude_characters="@="), min_size=8))
 def test_no_password(password: str) -> None:
     """Whatever is in it, unescaped: nothing of it is left. (What looks like a query, "?a=", is taken for one.)"""

@@ -16,6 +16,7 @@ from tests.core.kept_broker import runner
 from tests.helpers import eventually
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [40, 80, 120])
 @pytest.mark.parametrize("keeps_columns", [False, True])
 def test_no_table_breaks_a_word(width, keeps_columns, monkeypatch, capsys):

@@ -109,6 +109,7 @@ def test_a_command_reaches_what_is_stored_under_braces():
     assert "orders" in runner()("status")[1]
 
 
+@pytest.mark.slow
 def test_the_dashboard_does_not_take_braces_as_its_token(monkeypatch):
     Path("streamfw.toml").write_text('http_token = "${TOKEN}"')
     monkeypatch.setattr("uvicorn.Server.run", lambda server, sockets: None)

@@ -56,6 +56,7 @@ def test_another_database_in_the_working_directory_is_refused_with_both_paths(se
     assert not (service / "shop.db").exists()
 
 
+@pytest.mark.slow
 def test_a_link_to_the_same_database_is_no_other(service):
     assert run("publish", "orders", "1").exit_code == 0
     Path("shop.db").symlink_to(service / "shop.db")

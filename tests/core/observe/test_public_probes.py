@@ -48,6 +48,7 @@ async def test_no_text_of_health_is_public(part, ok, monkeypatch):
         assert ["private" in body for body in await bodies_of(app, TOKEN)] == [True] * 6
 
 
+@pytest.mark.slow
 async def test_a_crowded_subscriber_shows_only_its_state(monkeypatch):
     monkeypatch.setattr("streamfw.engine.runtime.pump_diagnosis.FULL_AFTER_SECONDS", 0)
 

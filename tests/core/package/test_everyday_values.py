@@ -301,6 +301,7 @@ async def result_of(call, value):
     return await result if hasattr(result, "__await__") else result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parameter", PARAMETERS)
 async def test_a_value_means_its_text(parameter):
     (working, _), text, call = PARAMETERS[parameter]

@@ -6,6 +6,8 @@ import re
 import sys
 from types import ModuleType
 
+import pytest
+
 import streamfw
 import streamfw.errors
 from tests.public_names import LIST, lines, offered_by
@@ -35,6 +37,7 @@ def test_no_released_name_has_left_the_list() -> None:
     assert in_changelog[: len(RELEASED)] == list(reversed(RELEASED))
 
 
+@pytest.mark.slow
 def test_each_listed_name_can_be_imported() -> None:
     assert [path for path in sorted(LISTED) if value_of(path) is MISSING] == []
 

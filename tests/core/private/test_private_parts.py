@@ -153,6 +153,7 @@ def test_what_a_test_has_replaced_is_no_problem(monkeypatch, stand_in):
     assert problem is None
 
 
+@pytest.mark.slow
 async def test_each_owner_is_examined():
     for parts in tables():
         for owner in parts.names:

@@ -73,6 +73,7 @@ async def test_no_function_is_called_for_each_pair_of_subscribers(new_app):
     assert {name: count for name, count in many.items() if count > 15 * few[name] and count > 200} == {}
 
 
+@pytest.mark.slow
 async def test_equal_work_is_done_once_for_all_subscribers():
     await calls_of_a_test(plain(1))  # fills the caches of the process
     one = await calls_of_a_test(plain(1))

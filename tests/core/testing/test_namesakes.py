@@ -187,6 +187,7 @@ async def store_in_outbox(web, directory):
             connection.commit()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_tests", ["memory", "live"])
 def test_a_relay_never_sends_a_real_outbox_into_a_test(tmp_path, monkeypatch, caplog, in_tests):
     monkeypatch.setenv("STREAMFW_IN_TESTS", in_tests)

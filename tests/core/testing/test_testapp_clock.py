@@ -130,6 +130,7 @@ async def test_a_cascade_of_delays_is_one_advance() -> None:
         assert log.entries == [(str(n), float(n)) for n in range(6)]
 
 
+@pytest.mark.slow
 @on_asyncio
 async def test_handlers_sleep_and_time_out_on_the_virtual_clock() -> None:
     log = Log()

@@ -310,6 +310,7 @@ async def test_a_missing_topic_is_named(site, name):
         assert app.health().ok
 
 
+@pytest.mark.slow
 @on("memory", "sqlite_lease")
 async def test_in_a_test_app(new_app, name, cell_name):
     handled = []

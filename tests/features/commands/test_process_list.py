@@ -111,6 +111,7 @@ async def test_a_silent_process_is_named_and_then_forgotten(url, monkeypatch):
         assert "is silent" not in await status(shop(url))
 
 
+@pytest.mark.slow
 @on_databases
 async def test_a_killed_worker_and_its_queues_are_one_finding(url, monkeypatch):
     async with shop(url).running() as app:

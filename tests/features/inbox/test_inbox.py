@@ -111,6 +111,7 @@ async def test_a_connection_that_breaks_before_the_commit_leaves_no_mark(databas
     assert ends == ["rolled back", 1]
 
 
+@pytest.mark.slow
 @modes
 async def test_apps_share_marks_only_within_a_scope(store, mode):
     first, second, renamed = [], [], []
@@ -121,6 +122,7 @@ async def test_apps_share_marks_only_within_a_scope(store, mode):
     assert (sorted(first), sorted(second), renamed) == ([1, 2], [1, 2, 3], [3])
 
 
+@pytest.mark.slow
 @modes
 async def test_one_name_on_two_brokers_with_concurrent_copies(store, mode):
     seen, failing = [], ["default", "east"]
@@ -142,6 +144,7 @@ async def test_one_name_on_two_brokers_with_concurrent_copies(store, mode):
     assert sorted(seen) == ["default", "east"]
 
 
+@pytest.mark.slow
 @modes
 async def test_marks_of_both_releases_count_for_each_other(database, sql, mode):
     await apply(sql, "streamfw", MigrationSeries("inbox", INBOX.migrations[:1]))

@@ -87,6 +87,7 @@ async def test_each_group_and_each_name_handles_an_id():
             assert inbox.gauges() == {"duplicates": duplicates}
 
 
+@pytest.mark.slow
 async def test_each_claim_is_renewed_for_its_lease_as_long_as_its_handler_runs():
     @subscriber("orders", workers=2, middleware=[Inbox(mode="claim", lease=300)])
     async def ship(order: int) -> None:

@@ -38,6 +38,7 @@ async def gone(records, *keys):
     return not await records.read(keys)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.cases("repetition", url="postgres")
 @pytest.mark.parametrize("failure", ["retrying", "dead", "expired"])

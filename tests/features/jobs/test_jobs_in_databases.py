@@ -72,6 +72,7 @@ async def test_records_commit_with_the_caller(site):
         await eventually(lambda: sorted(seen) == [0, 2])
 
 
+@pytest.mark.slow
 @pytest.mark.cases("repetition", site=["postgres", "postgres beside"])
 async def test_records_commit_with_the_handler(site):
     published, merged = [], []

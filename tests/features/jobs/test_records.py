@@ -493,6 +493,7 @@ def test_mistakes(url, handler, source, options, components, error):
         App(subscriber(source, **options)(work), name="default", brokers=brokers, components=components).build()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "kind"), [(1, Jobs), (10, Jobs), (1, Detailed)])
 async def test_quick_jobs_share_their_reads_and_writes(url, monkeypatch, workers, kind):
     calls = []

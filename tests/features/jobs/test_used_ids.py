@@ -21,6 +21,7 @@ from tests.local_brokers import waiting
 CALLS = {"publish": ["new"], "publish_many": [["new"]], "publish_unique": ["new", "key"]}
 
 
+@pytest.mark.slow
 @pytest.mark.cases("repetition", site=["postgres beside"])
 async def test_each_way_to_publish_refuses_a_used_id(site):  # noqa: F811
     options, connect = site

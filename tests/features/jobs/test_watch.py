@@ -192,6 +192,7 @@ async def test_a_watcher_outlasts_an_outage(monkeypatch):
         assert (await asyncio.wait_for(step, PATIENCE)).state == "cancelled"
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_many_waiters_share_one_poll_and_nobody_polls_without_them(monkeypatch):
     jobs = Jobs("q")

@@ -68,6 +68,7 @@ async def test_a_drain_closes_the_gap_after_a_short_outage_of_the_store(limit, m
     assert handled == ["quick", "slow", "gap"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", STORED_LIMITS, ids=repr)
 @in_virtual_time
 async def test_a_drain_waits_for_a_failing_store_only_until_its_timeout(limit, monkeypatch):

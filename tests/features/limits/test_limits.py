@@ -219,6 +219,7 @@ def test_a_limit_that_could_not_be_kept_is_refused(wrong):
         Limit(**{"count": 1, **wrong})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("each_process", [True, False])
 async def test_a_used_rate_outlasts_a_flood_of_other_keys(each_process: bool) -> None:
     """From 1,000 keys on, the unused ones are forgotten."""

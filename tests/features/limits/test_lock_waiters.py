@@ -66,6 +66,7 @@ async def status_of(app, queue):
     return next(one for one in queues if one.name == queue)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("unique", [False, True])
 @pytest.mark.parametrize("queue", ["a", "b"])

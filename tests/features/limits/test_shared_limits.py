@@ -26,6 +26,7 @@ class Overlap:
         self.done.append(what)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [Limit(1), Limit(1, each_process=True), Limit(1, by="key")], ids=repr)
 async def test_two_subscribers_share_it(limit: Limit) -> None:
     seen = Overlap()
@@ -107,6 +108,7 @@ def test_without_a_database_the_build_refuses() -> None:
         App(work, broker="kafka://127.0.0.1:1", name="shop").build()
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.cases("slow", by_router=True)
 @pytest.mark.parametrize("shared", [None, False, True])

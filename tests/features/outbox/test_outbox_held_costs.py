@@ -80,6 +80,7 @@ async def test_one_tracked_message_of_each_look_probes_a_full_queue(sqlite_site)
         await eventually(lambda: len(set(got)) == 40)
 
 
+@pytest.mark.slow
 async def test_a_queue_with_little_room_gets_small_calls(sqlite_site, monkeypatch):  # noqa: F811
     """Each success of the probe would otherwise send the other groups all held rows again."""
     accept, room = LoginConnection.publish, [0]

@@ -153,6 +153,7 @@ async def test_a_refused_message_holds_back_only_its_name_and_key(site, refusal,
         assert by_key(one for one in got if one[1] == name) == by_key(one for one in sent if one[1] == name)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.cases("repetition", site=["postgres", "postgres-wal"])
 @pytest.mark.parametrize("named", [False, True])
@@ -282,6 +283,7 @@ async def test_held_rows_are_not_confused_with_rows_that_have_their_ids_after_a_
         assert [row[0] for row in await store.listed([target])] == [first]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_right", [False, True])
 async def test_held_names_share_a_call_once_each_is_accepted(sqlite_site, loses_right, monkeypatch):
     """A call for each row could not keep up with a busy key. A shared call that fails blames no other name."""
@@ -321,6 +323,7 @@ async def test_an_outage_keeps_the_order_across_names(site):
     assert by_key(got) == by_key(sent)
 
 
+@pytest.mark.slow
 @pytest.mark.cases("repetition", site=["postgres", "postgres-wal"])
 async def test_held_rows_are_reported_after_a_move_and_follow_an_alias(site):
     unread = {"placed": lambda: Unroutable("nobody reads it")}

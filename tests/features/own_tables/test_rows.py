@@ -208,6 +208,7 @@ async def test_the_services_own_sql(db, form):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize("batch", [None, Batch(7, wait=0.01)], ids=["single", "batch"])

@@ -269,6 +269,7 @@ class Shop:
 roles = pytest.mark.parametrize("role", ["broker", "store"])
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @roles
 async def test_each_option_reaches_the_queue(local_url, role):

@@ -147,6 +147,7 @@ async def test_a_purge_spares_only_the_claimed_row(queue):
     await queue.assert_delivers(set())
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @in_each_table
 async def test_a_discard_finds_each_free_row(queue):

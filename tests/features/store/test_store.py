@@ -66,6 +66,7 @@ def shop(request, tmp_path):
     return Shop(tmp_path / "shop.db", lambda: f"sqlite:///{tmp_path}/messages.db")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("batch", "options"),
     [
@@ -450,6 +451,7 @@ def test_a_bad_store_is_refused(tmp_path, text, error):
     assert "secret" not in found
 
 
+@pytest.mark.slow
 def test_commands_see_what_waits_in_the_configured_store(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name, value in {"STORE": "db", "BROKERS__DB__URL": "sqlite:///shop.db"}.items():

@@ -41,6 +41,7 @@ def shop(store, default, *handlers, **options):
     return App(*handlers, name="shop", store="db", brokers={"default": default, "db": f"sqlite:///{store}"}, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"broker": "db"}])
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_its_handler_publishes_on_the_default_broker(store, default, options, transactional):
@@ -141,6 +142,7 @@ async def test_a_name_that_is_read_in_the_store_stays_there(store, default):
         await eventually(lambda: got == [7])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize("broker", ["db", "default"])
 async def test_a_publisher_names_the_broker_on_which_another_app_reads(store, default, broker, transactional):
@@ -190,6 +192,7 @@ async def test_a_table_is_read_where_it_is_or_where_the_code_says(tmp_path, stor
         await eventually(lambda: got == [number])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", ["subscriber", "publisher", "result"])
 async def test_a_table_in_both_databases_is_refused_until_the_code_names_one(store, tmp_path, use):
     other = tmp_path / "other.db"

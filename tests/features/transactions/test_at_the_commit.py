@@ -46,6 +46,7 @@ def noting(errors, outcome=Drop):
     return lambda error: errors.append(error) or outcome()
 
 
+@pytest.mark.slow
 @pytest.mark.cases("repetition", site="postgres")
 @pytest.mark.parametrize(
     ("site", "kind", "options", "broker"),

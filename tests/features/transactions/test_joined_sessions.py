@@ -406,6 +406,7 @@ async def _write_during_a_stream(maker, own):
             await rows.close()
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("site", "work", "said"),

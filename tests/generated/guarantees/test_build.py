@@ -36,6 +36,7 @@ FEATURES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", FEATURES)
 def test_each_form_refuses_what_it_lacks(feature):
     for name in CELLS:

@@ -217,6 +217,7 @@ async def refunds_of_a_stop(handler_seconds, refund_seconds, closes_first=False,
     return begun
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refund_seconds", [0.03, 0.3, 4])
 @pytest.mark.parametrize("running", [[], [1.5], [5, 5, 6]])
 @in_virtual_time

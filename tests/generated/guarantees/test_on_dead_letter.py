@@ -75,6 +75,7 @@ class Billing:
         return await self.cell.letters()
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @cells(f"{EACH_BROKER} sqlite_own-none postgres_wal-none shared_log-key rabbit_stream-none")
 async def test_the_handler_runs_once_and_each_letter_is_listed(cell):
@@ -100,6 +101,7 @@ async def test_the_handler_runs_once_and_each_letter_is_listed(cell):
         )
 
 
+@pytest.mark.slow
 @cells(f"{EACH_BROKER} sqlite_own-none", among=[name for name in PUBLISHED if "stream" not in name])
 async def test_a_requeued_message_that_dies_again_is_listed_without_a_second_call(cell):
     billing = Billing(cell)
@@ -112,6 +114,7 @@ async def test_a_requeued_message_that_dies_again_is_listed_without_a_second_cal
     assert billing.refunds == [item]
 
 
+@pytest.mark.slow
 @cells(EACH_BROKER, among=[name for name in PUBLISHED if not refusal(name, "groups")])
 async def test_the_letter_of_another_group_is_left_alone(cell):
     billing = Billing(cell)
@@ -121,6 +124,7 @@ async def test_the_letter_of_another_group_is_left_alone(cell):
     assert set(billing.calls) == {items[1]}
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @cells(f"{EACH_BROKER} rabbit_classic-none")
 async def test_a_deployed_subscriber_gains_and_loses_the_option(cell):
@@ -133,6 +137,7 @@ async def test_a_deployed_subscriber_gains_and_loses_the_option(cell):
     assert (await cell.letters()).keys() == set(items)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @cells(f"{EACH_BROKER} rabbit_classic-none postgres_rowlock-none postgres_wal-none shared_log-key rabbit_stream-none")
 async def test_a_timeout_behind_the_commit_brings_no_refund(cell, monkeypatch):

@@ -42,6 +42,7 @@ async def test_by_priority_then_by_age(on: Kit) -> None:
     assert bodies(await fetch(source)) == [b"01", b"02", b"50", b"51", b"52"]
 
 
+@pytest.mark.slow
 async def test_an_urgent_message_comes_next_whatever_was_claimed_before(on: Kit) -> None:
     source = await on.open("q")
     await on.connection.publish([outgoing("q", b"5", priority=5) for _ in range(50)])
@@ -104,6 +105,7 @@ async def _counts(on: Kit, sql: str, wanted: int) -> bool:
     return (updated, hot, deleted) == (wanted, wanted, wanted)
 
 
+@pytest.mark.slow
 async def test_four_claimers_never_take_a_row_twice(database: Postgres, on: Kit) -> None:
     total = 4000
     seen: list[int] = []

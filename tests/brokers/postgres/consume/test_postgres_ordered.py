@@ -133,6 +133,7 @@ async def test_members_share_the_keys_evenly(on: Kit) -> None:
     await eventually(lambda: _claimable(*sources) == [60])
 
 
+@pytest.mark.slow
 async def test_a_member_that_never_heard_of_its_row_removes_it(on: Kit) -> None:
     for _ in range(20):
         source = await on.open("q", ordered_by="key")

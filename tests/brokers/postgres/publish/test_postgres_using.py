@@ -83,6 +83,7 @@ async def of_core(url: str) -> AsyncIterator[Any]:
         await engine.dispose()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opened", [of_asyncpg, of_pool, of_psycopg, of_session, of_psycopg_session, of_core])
 async def test_it_is_published_with_the_commit_or_never(url: str, opened: Any) -> None:
     """By an app that never runs; with the codec, key, headers and publish middleware of the app."""

@@ -138,6 +138,7 @@ async def test_what_was_published_since_the_last_commit_is_seen(on: Kit) -> None
     assert bodies(await fetch(source)) == [b"2", b"leased"]
 
 
+@pytest.mark.slow
 async def test_claimers_of_both_forms_never_take_a_row_twice(on: Kit) -> None:
     total = 4000
     seen: list[int] = []
@@ -290,6 +291,7 @@ async def _later(on: Kit, first: object) -> bool:
     return bool(await on.sql.fetchval(sql, first))
 
 
+@pytest.mark.slow
 async def test_a_slow_handler_among_ten_thousand_delays_nobody(database: Postgres) -> None:
     """The rows of all others are deleted, and no lock is left, while it still runs."""
     ended: set[int] = set()

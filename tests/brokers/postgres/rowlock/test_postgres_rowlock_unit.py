@@ -245,6 +245,7 @@ async def test_close_rolls_back_a_handler_that_did_not_end(on: Kit) -> None:
     await unit.__aexit__(None, None, None)
 
 
+@pytest.mark.slow
 async def test_an_app_of_transactional_handlers(database: Postgres) -> None:
     failed: set[int] = set()
 
@@ -281,6 +282,7 @@ async def _left(on: Kit, count: int) -> bool:
     return await on.count() == count
 
 
+@pytest.mark.slow
 async def test_a_message_whose_handler_breaks_its_connection_ends_and_holds_up_nobody(database: Postgres) -> None:
     """Its failures are lost with the transaction that held it; a lease, beyond its attempts, survives them."""
     handled: list[bytes] = []

@@ -195,6 +195,7 @@ async def test_a_lost_connection_repeats_nothing(server: Postgres, sql: asyncpg.
     assert set(seen.values()) == {1}
 
 
+@pytest.mark.slow
 async def test_what_is_not_settled_comes_again(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """With the rest of its transaction, because only a finished beginning is skipped."""
     seen: list[int] = []
@@ -353,6 +354,7 @@ async def test_a_large_transaction_waits_outside(server: Postgres, sql: asyncpg.
         await eventually(lambda: seen == 60_000, 60)
 
 
+@pytest.mark.slow
 async def test_two_tables_of_one_slot(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     seen: list[tuple[str, int]] = []
     slot = f"{server.database}_both"
@@ -737,6 +739,7 @@ async def test_a_process_that_was_suspended_begins_nothing_old(
     assert max(seen.values()) <= 2
 
 
+@pytest.mark.slow
 async def test_no_limited_handler_begins_while_another_process_may_have_the_slot(server, sql):
     begun = []
     may_end = asyncio.Event()

@@ -57,6 +57,7 @@ def queue(monkeypatch):
     return Queue(monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 async def test_a_claim_takes_the_first_rows_that_can_begin(queue, seed):
     chance = random.Random(seed)

@@ -210,6 +210,7 @@ async def test_a_pattern_does_not_read_its_own_letters():
         assert len(await letters_of(app, "all.dead")) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize("keys", ["event", "id event", "event id", "event request"])
 async def test_a_letter_without_the_key_of_its_inbox_has_one_call(keys, transactional, tmp_path):

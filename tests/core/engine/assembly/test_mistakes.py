@@ -133,6 +133,7 @@ MISTAKES: dict[str, tuple[str, tuple[str, ...], dict[str, str], tuple[str, ...]]
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("title", MISTAKES)
 def test_a_mistake(title: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     code, command, environ, expected = MISTAKES[title]

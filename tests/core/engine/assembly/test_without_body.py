@@ -44,6 +44,7 @@ async def test_in_the_loop_in_a_thread_and_for_a_batch():
     assert len(document_of(app)["operations"]) == 4
 
 
+@pytest.mark.slow
 async def test_in_a_process():
     async with App(takes_nothing, broker="memory://").running() as app:
         assert await app.request("nothing", b"\xff", str, timeout=120) == "done"

@@ -97,6 +97,7 @@ async def test_behind_a_pooler_the_age_of_a_run_shows_its_end() -> None:
     assert list(service.records) == ["run:dead"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "crashes"), [({"attempts": 2, "workers": 4}, 4), ({}, 13)])
 async def test_only_the_poison_message_ends_however_often_the_others_are_repeated(options, crashes: int) -> None:
     service = Service(range(8), killer=5, **options)

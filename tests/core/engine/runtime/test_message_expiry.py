@@ -74,6 +74,7 @@ async def test_a_message_expires_in_the_prefetch(shape):
     assert seen == [0, 1, 5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [{"ordered_by": "key"}, {"batch": Batch(500)}, {"expired": DeadLetter}])
 async def test_a_long_run_of_expired_messages_takes_one_log_record(shape, caplog):
     """celery/celery#6736. The limit would let one message begin in an hour."""

@@ -502,6 +502,7 @@ async def test_middleware_is_composed_in_order_and_may_be_plain() -> None:
 # -- lanes
 
 
+@pytest.mark.slow
 @either_way
 @one_or_many
 @pytest.mark.parametrize("failing", [0.0, 0.2])

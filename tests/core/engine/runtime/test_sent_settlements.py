@@ -44,6 +44,7 @@ async def seconds_for(source, count, **options):
     return max(source.settled_at.values()) - began
 
 
+@pytest.mark.slow
 async def test_acknowledgements_of_a_backlog_are_sent_every_20_ms():
     source = Window(prepared(3000), size=1000)
     await seconds_for(source, 3000)

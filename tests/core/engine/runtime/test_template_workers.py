@@ -81,6 +81,7 @@ async def hang_with_all(numbers: list[int]) -> None:
     await asyncio.Event().wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("handler", "options", "held"),
     [
@@ -129,6 +130,7 @@ async def test_workers_stay_busy_beside_idle_tenants_and_little_is_fetched_twice
         assert total(app, "released") <= busy * WORKERS
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_slow_fetches_for_fast_handlers_stay_large(monkeypatch):
     fetch = MemorySource.fetch
@@ -212,6 +214,7 @@ async def test_a_flood_does_not_starve_a_small_tenant(flood):
         assert small == [1, 2]
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_messages_that_cannot_go_back_keep_no_tenant_out():
     """Two floods have fetched far ahead when their handlers become slow, and all their keys are running."""
@@ -232,6 +235,7 @@ async def test_messages_that_cannot_go_back_keep_no_tenant_out():
         assert small == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 @in_virtual_time
 async def test_all_is_handled_in_order_while_tenants_come_and_go(seed):

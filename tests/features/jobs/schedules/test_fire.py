@@ -54,6 +54,7 @@ async def test_one_of_many_processes_fires_what_must_not_overlap(tmp_path):
             await worker.fire("reprot")
 
 
+@pytest.mark.slow
 def test_blocking_code_and_the_command_fire_without_running_the_app(tmp_path, monkeypatch):
     app = App(report, name="default", broker=f"sqlite:///{tmp_path}/queues.db")
     monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)

@@ -14,6 +14,7 @@ from tests.features.jobs.kit import store_url
 from tests.helpers import eventually
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.cases("slow", rule="cron")
 @pytest.mark.parametrize("rule", ["every", "cron"])

@@ -36,6 +36,7 @@ async def runs_after_an_outage(error: BaseException | None = None, **options) ->
     return runs, letters
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [KeyError("down"), Retry(30), Retry(30, counted=False)], ids=repr)
 async def test_only_the_latest_run_follows_an_outage(error: BaseException) -> None:
     runs, letters = await runs_after_an_outage(error, backoff=Backoff(first=30, max=30))
@@ -48,6 +49,7 @@ async def test_a_long_delay_ends_when_the_next_run_is_due() -> None:
     assert (len(runs), len(letters)) == (0, 11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "run_count"),
     [({"attempts": 1000}, 12), ({"missed": "all"}, 12), ({"overlap": "skip"}, 1), ({"dead_letter": None}, 1)],

@@ -29,6 +29,7 @@ async def stored(sql):
     return [int(row[0]) for row in await sql.fetch("select body from streamfw.message order by id")]
 
 
+@pytest.mark.slow
 async def test_many_through_middleware(url, sql):
     async def layer(message, call_next):
         await call_next(message)
@@ -86,6 +87,7 @@ async def test_the_database_is_that_of_the_broker(url, sql, database, other, unu
     assert await stored(sql) == [2, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("emit", [False, True])
 async def test_rows_and_cursors_of_psycopg(url, database, emit):
     """Django uses the `ClientCursor`."""

@@ -53,6 +53,7 @@ async def test_suspects_run_one_at_a_time(site, caplog):
     assert caplog.text.count("may have killed their process") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead_letter", ["jobs.dead", None])
 async def test_a_message_that_has_died_alone_ends_without_its_handler(site, caplog, dead_letter):
     reader, app, handled = await site.reader(), app_of(site), []

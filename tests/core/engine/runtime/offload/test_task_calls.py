@@ -176,6 +176,7 @@ assert isinstance(future.exception(), TimeoutError)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tool", ["cProfile.Profile().enable()", "sys.settrace(trace); threading.settrace(trace)"])
 def test_other_threads_go_on_under_a_profiler_or_tracer(tool):
     subprocess.run([sys.executable, "-c", TRACED, tool], check=True, timeout=PATIENCE)
