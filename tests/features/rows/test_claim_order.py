@@ -90,7 +90,6 @@ async def work_off(process, count, limit):
     return done
 
 
-@pytest.mark.sampled
 @on(UNORDERED + ORDERED)
 async def test_each_group_gets_its_own_rows_by_priority_and_then_by_age(claims):
     async with claims.groups() as groups:
