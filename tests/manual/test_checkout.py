@@ -42,6 +42,7 @@ def test_one_command_prints_the_fates(run, tmp_path):
     assert payments.sql("select sum(cents) from bookings")[0][0] == 2 * 2500
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("broker", ["sqlite", "postgres", "kafka", "rabbit"])
 def test_money_and_stock_add_up_after_a_kill_of_each_service(broker, run, request, tmp_path):
     variables = {}

@@ -27,6 +27,7 @@ from streamfw_sqlite.settings import Settings as SqliteSettings
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("script", ["scripts/render_docs.py", "scripts/render_api.py"])
 def test_rendered_pages_are_up_to_date(script: str) -> None:

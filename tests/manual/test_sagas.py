@@ -17,6 +17,7 @@ from .blocks import ROOT
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 async def test_each_paid_order_is_shipped_or_refunded_once(kind, request, tmp_path, monkeypatch, migrated):
     if kind == "postgres":

@@ -72,6 +72,7 @@ def test_the_service_runs_on_postgres(reader, own_words, database):
     assert orders_in(database) == [("Berlin", "parcel-1")]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.timeout(600)

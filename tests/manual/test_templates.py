@@ -27,6 +27,7 @@ async def test_the_test_of_the_page(monkeypatch):
     await module_of("test_shipping", monkeypatch).test_a_new_tenant()
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgres", "kafka", "rabbit"])
 async def test_tenants_are_added_and_removed_by_other_tasks(kind, request, monkeypatch, migrated):

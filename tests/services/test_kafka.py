@@ -89,6 +89,7 @@ async def test_passwords_are_not_shown(kafka: Kafka) -> None:
 # ---------------------------------------------------------------------- a server of one's own
 
 
+@pytest.mark.long
 async def test_a_server_of_ones_own_keeps_address_and_data_over_everything(own_kafka: OwnKafka) -> None:
     facts = own_kafka.facts
     topic = await facts.create_topic("kept", partitions=1)
@@ -109,6 +110,7 @@ async def test_a_server_of_ones_own_keeps_address_and_data_over_everything(own_k
     assert await read(facts.bootstrap, topic, len(values)) == values
 
 
+@pytest.mark.long
 async def test_a_frozen_node_answers_nothing_until_it_is_thawed(own_kafka: OwnKafka) -> None:
     facts = own_kafka.facts
     async with admin(facts.bootstrap) as client:
@@ -123,6 +125,7 @@ async def test_a_frozen_node_answers_nothing_until_it_is_thawed(own_kafka: OwnKa
         assert (await answer)["brokers"]
 
 
+@pytest.mark.long
 async def test_clients_come_by_way_of_a_proxy(own_kafka: OwnKafka) -> None:
     facts = own_kafka.facts
     topic = await facts.create_topic("far", partitions=1)
@@ -137,6 +140,7 @@ async def test_clients_come_by_way_of_a_proxy(own_kafka: OwnKafka) -> None:
         assert await read(facts.bootstrap, topic, 2) == [b"one", b"two"]
 
 
+@pytest.mark.long
 async def test_a_server_may_have_settings_of_its_own_and_be_left_frozen(services_directory: Path) -> None:
     with services.own(ONE, services_directory, settings={"auto.create.topics.enable": "true"}) as server:
         await write(server.facts.bootstrap, "made", b"by writing")
@@ -147,6 +151,7 @@ async def test_a_server_may_have_settings_of_its_own_and_be_left_frozen(services
     assert not any(psutil.pid_exists(pid) for pid in pids)
 
 
+@pytest.mark.long
 def test_a_server_that_does_not_come_up_says_why(services_directory: Path) -> None:
     with (
         pytest.raises(pytest.fail.Exception, match=r"(?s)node 1 ended while it started:.*no\.such\.Reporter"),
@@ -158,6 +163,7 @@ def test_a_server_that_does_not_come_up_says_why(services_directory: Path) -> No
 # ---------------------------------------------------------------------- three nodes
 
 
+@pytest.mark.long
 async def test_three_nodes_serve_while_one_is_lost(own_kafka_cluster: OwnKafka) -> None:
     facts = own_kafka_cluster.facts
     topic = await facts.create_topic("kept", partitions=1)
@@ -182,6 +188,7 @@ async def test_three_nodes_serve_while_one_is_lost(own_kafka_cluster: OwnKafka) 
 # ---------------------------------------------------------------------- their lives
 
 
+@pytest.mark.long
 async def test_one_server_for_all_users_that_the_last_removes(temporary: Path) -> None:
     with services.shared(ONE, temporary / "run") as first:
         with services.shared(ONE, temporary / "run") as second:
@@ -218,6 +225,7 @@ async def use_in(temporary: Path) -> asyncio.subprocess.Process:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("main_class", ["kafka.tools.StorageTool", "kafka.Kafka"])
 async def test_a_worker_that_is_killed_while_it_starts_the_server(temporary: Path, main_class: str) -> None:
     process = await use_in(temporary)
@@ -231,6 +239,7 @@ async def test_a_worker_that_is_killed_while_it_starts_the_server(temporary: Pat
     await eventually(lambda: nodes_in(temporary) == [])
 
 
+@pytest.mark.long
 async def test_what_a_killed_run_left_is_removed_by_the_next(temporary: Path) -> None:
     process = await use_in(temporary)
     assert process.stdout is not None
@@ -245,6 +254,7 @@ async def test_what_a_killed_run_left_is_removed_by_the_next(temporary: Path) ->
     assert nodes_in(temporary) == []
 
 
+@pytest.mark.long
 async def test_a_port_that_somebody_took_meanwhile(
     temporary: Path, monkeypatch: pytest.MonkeyPatch, kafka: Kafka
 ) -> None:
@@ -325,6 +335,7 @@ class Command:
         return self.process.returncode, out, err
 
 
+@pytest.mark.long
 def test_a_command_has_a_node_while_it_runs(temporary: Path) -> None:
     code, out, err = Command(temporary, "sh", "-c", 'echo "$TEST_KAFKA_URL" "$0"; exit 3', "<{url}?x>").ended()
     assert (code, err) == (3, "")
@@ -333,12 +344,14 @@ def test_a_command_has_a_node_while_it_runs(temporary: Path) -> None:
     assert second == f"<{first}?x>"
 
 
+@pytest.mark.long
 def test_a_command_that_cannot_be_run(temporary: Path) -> None:
     code, out, err = Command(temporary, "no-such-command").ended()
     assert (code, out) == (127, "")
     assert "no-such-command" in err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("script", "number", "expected"),
     [
@@ -358,6 +371,7 @@ def test_a_signal_is_the_commands_and_the_node_is_stopped(
     assert (code, out, err) == (*expected, "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("main_class", ["kafka.tools.StorageTool", "kafka.Kafka"])
 def test_a_signal_before_the_command_runs_ends_it_all(temporary: Path, main_class: str) -> None:
     command = Command(temporary, "echo", "ran")

@@ -9,6 +9,7 @@ pytestmark = pytest.mark.slow
 ROWS = "select array_agg(id order by id) from t"
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 async def test_each_step():
     async with pair(BEFORE_UPGRADE) as servers:

@@ -281,6 +281,7 @@ def processes_in(directory: Path) -> list[str]:
     return [each.name() for each in psutil.process_iter() if in_home(each, directory)]
 
 
+@pytest.mark.long
 async def test_one_node_for_all_users_of_a_run_and_what_a_killed_run_left_is_removed_by_the_next(
     temporary: Path,
 ) -> None:
@@ -337,6 +338,7 @@ def test_a_root_that_lacks_programs_is_named(temporary: Path, monkeypatch: pytes
         programs()
 
 
+@pytest.mark.long
 def test_a_command_has_a_node_while_it_runs(temporary: Path) -> None:
     script = 'echo said "$TEST_RABBITMQ_URL" "$0"; exit 3'
     done = subprocess.run(

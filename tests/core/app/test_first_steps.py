@@ -162,6 +162,7 @@ make_broker("brokers.default", "{scheme}://host")
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("scheme", "client", "extra"),
     [

@@ -106,6 +106,7 @@ async def program(directory: Path, source: str, **environ: str) -> AsyncIterator
         await running.kill()
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @LOOPS
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -254,6 +255,7 @@ def test_a_look_up_that_was_broken_off_is_not_told(uvloop: bool, caplog: pytest.
     assert [type(error) for error in told] == [RuntimeError]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FAILURES)
 async def test_a_failure_is_told_and_ends_with_1(tmp_path: Path, name: str) -> None:

@@ -46,6 +46,7 @@ KEPT = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("name", KEPT)
 async def test_the_process_ends_and_says_what_kept_it(tmp_path: Path, name: str) -> None:
@@ -206,6 +207,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("uvloop", "run_in"), [("true", "thread"), ("false", "thread"), ("true", "process")])
 async def test_signals_to_forked_children_end_only_them(tmp_path: Path, uvloop: str, run_in: str) -> None:

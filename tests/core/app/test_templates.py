@@ -195,7 +195,7 @@ def in_child(number: int, tenant: int) -> int:
     return number + tenant
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_child_process_gets_the_values():
     async with app_of(marked(in_child, run_in="process")).running() as app, app.subscribe(in_child, tenant=40):
         assert await app.request("orders.40", 2, int, timeout=120) == 42
@@ -368,7 +368,7 @@ async def test_a_pause_of_the_handler_also_holds_for_later_subscriptions():
         assert [one.running for one in app.snapshot().subscribers] == [True] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_thousand_subscriptions_leave_no_task_object_or_metric(caplog):
     caplog.set_level(logging.ERROR, "streamfw")  # pytest would keep each record
     handled = asyncio.Queue()
@@ -398,7 +398,7 @@ async def test_a_thousand_subscriptions_leave_no_task_object_or_metric(caplog):
 # -- workers, limits and transactions
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.integers(1, 3), st.lists(st.tuples(st.sampled_from(["ask", "end", "withdraw"]), st.integers(0, 3))))
 def test_a_crew_wakes_and_admits_those_with_the_fewest_handlers(size, steps):
     crew, running, line, woken = WorkerQuota(size), [], [], set()

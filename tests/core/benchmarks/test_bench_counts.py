@@ -24,6 +24,7 @@ def test_every_job_has_a_stored_count() -> None:
     assert counts.stored().keys() == counts.JOBS.keys(), AGAIN
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", counts.JOBS)
 def test_a_message_costs_no_more_calls_than_it_did(name: str) -> None:
     # In a process of its own, like the stored count. A publish would check the transactions of earlier tests.
@@ -63,6 +64,7 @@ def test_ten_thousand_records_take_few_calls_of_the_client(options: dict[str, An
     assert commits == 4, "one for each 5,000, one at the end, and the renewal of all positions on leaving"
 
 
+@pytest.mark.long
 def test_nothing_stays_in_memory() -> None:
     # In a process of its own, because the threads of earlier tests allocate too.
     program = "from benchmarks import counts; print(counts.block_slope())"

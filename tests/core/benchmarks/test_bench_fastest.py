@@ -129,6 +129,7 @@ class SqliteFile(Server):
         yield Backlog(plan, lambda: self._is_settled)
 
 
+@pytest.mark.long
 def test_our_side_is_measured_after_a_tenth_and_must_settle(tmp_path, monkeypatch):
     monkeypatch.setattr(processes, "PYTHON", sys.executable)
     monkeypatch.setattr(measuring, "PATIENCE", 0)
@@ -138,6 +139,7 @@ def test_our_side_is_measured_after_a_tenth_and_must_settle(tmp_path, monkeypatc
         measuring.drain(SqliteFile(tmp_path / "b.db", False), grid.REDIS.ours, plan_of(50))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("side", grid.VARIANTS, ids=lambda side: side.module)
 def test_each_variant_of_our_side_handles_its_backlog(side, tmp_path, monkeypatch):
     monkeypatch.setattr(processes, "PYTHON", sys.executable)

@@ -93,6 +93,7 @@ def test_only_the_threads_of_javas_compilers_count_as_such():
     assert seconds > 0.02
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 @pytest.mark.timeout(300)
 def test_a_transport_runs_on_real_servers():

@@ -109,7 +109,7 @@ TestAgainstASet = AgainstASet.TestCase
 TestAgainstASet.settings = settings(max_examples=15, stateful_step_count=40, deadline=None)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_many_more_runs_against_a_set() -> None:
     run_state_machine_as_test(AgainstASet, settings=settings(TestAgainstASet.settings, max_examples=150))
 

@@ -443,6 +443,7 @@ alone = App(poll, name="shop", broker="postgres://localhost/x")
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.cases("slow", url=["amqp://there", "kafka://there"])
 @pytest.mark.parametrize(

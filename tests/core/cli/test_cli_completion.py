@@ -140,7 +140,7 @@ def shell(project: Path) -> Iterator[Shell]:
     shell.close()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_bash_completes_commands_options_and_apps(shell: Shell) -> None:
     for typed, completed in (
         ("streamfw chec", "streamfw check "),

@@ -208,6 +208,7 @@ def bury(url, count, **options):
     asyncio.run(fail())
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["orders.dead", "failed"])
 @pytest.mark.parametrize("is_forgotten", [False, True])

@@ -60,6 +60,7 @@ def test_a_broken_package_breaks_only_its_command(run):
     assert "a function or a typer.Typer is needed" in run("wrong")[2]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], [], ["statsu"]])
 def test_listing_the_commands_imports_none_of_them(arguments):

@@ -42,6 +42,7 @@ async def no_wait():
     pass
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "result"),

@@ -58,6 +58,7 @@ def fields_at(now):
     return {"at": now, "days": [now.date()], "until": now + dt.timedelta(hours=1)}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "msgpack"])
 @pytest.mark.parametrize("defined", ["before", "while frozen"])
 def test_a_body_is_the_same_with_a_frozen_clock_and_after_it(frozen, codec, defined):

@@ -192,7 +192,7 @@ print(sqlite3.connect("queue.db").execute("select count(*) from streamfw_message
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_many_greenlets_of_gevent(tmp_path: Path) -> None:
     assert run(tmp_path, GREENLETS) == ["153"]
 
@@ -246,7 +246,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_handlers_in_children_and_threads_publish_and_children_are_replaced(tmp_path: Path) -> None:
     assert run(tmp_path, CHILDREN) == ["[0, 0, 2]", "3"]
 

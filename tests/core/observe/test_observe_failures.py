@@ -153,6 +153,7 @@ def circle():
     raise first
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "fail",

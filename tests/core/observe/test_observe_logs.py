@@ -394,6 +394,7 @@ def test_ids_are_escaped_for_the_formatters_of_others(caplog: pytest.LogCaptureF
     assert [record.message_id for record in caplog.records] == ["m1\nforged"] * 2, "as a field it is what it is"  # type: ignore[attr-defined]
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("form", "level"), [("json", "info"), ("json", "error"), ("text", "info")])
 def test_an_app_that_runs_logs_as_its_settings_say(form: str, level: str) -> None:

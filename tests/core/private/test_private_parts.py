@@ -82,7 +82,7 @@ def own_names(nodes):
             yield node.id
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_private_name_is_used_without_being_listed():
     trees = {name: list(ast.walk(ast.parse(path.read_text()))) for name, path in files().items()}
     allowed = {name.partition(".")[0]: {*OF_PYTHON.split(), "_had_flags"} for name in trees}
@@ -279,6 +279,7 @@ def repetition(*values):
     return pytest.param(*values, marks=pytest.mark.repetition)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("library", "name", "program", "end"),

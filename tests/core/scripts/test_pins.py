@@ -69,6 +69,7 @@ def install(tmp_path):
     return run
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(("unpinned", "expected"), [("0", "green_tea-1 milk-1"), ("1", "green_tea-2 milk-3")])
 def test_the_pins_hold_unless_they_are_turned_off(install, unpinned, expected):
@@ -76,14 +77,14 @@ def test_the_pins_hold_unless_they_are_turned_off(install, unpinned, expected):
     assert (done.returncode, done.stderr, installed) == (0, "", expected)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_missing_version_is_named_and_the_other_pins_stay(install):
     done, installed = install("green-tea==1.5\nmilk==1")
     assert (done.returncode, installed) == (0, "green_tea-2 milk-1")
     assert "green-tea==1.5 cannot be installed" in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_missing_package_fails_with_the_error_of_pip(install):
     done, installed = install("milk==1", "sugar")
     assert (done.returncode, installed) == (1, "")

@@ -38,6 +38,7 @@ def ran(running: Running) -> list[int]:
     return [int(pid) for pid in re.findall(r"worker 1 is process (\d+)", running.said)]
 
 
+@pytest.mark.long
 def test_a_change_runs_the_new_code(start: Start) -> None:
     running = start("service:app", "--reload")
     for number in range(1, 4):
@@ -53,6 +54,7 @@ def test_a_change_runs_the_new_code(start: Start) -> None:
     assert running.noted("ended") == {*old, new}
 
 
+@pytest.mark.long
 def test_what_runs_is_finished_before_the_new_code_starts(start: Start) -> None:
     running = start("service:app", "--reload", BODY="until the drain")
     (old,) = running.until_runs(1)
@@ -68,6 +70,7 @@ def test_what_runs_is_finished_before_the_new_code_starts(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.long
 def test_a_drain_is_bounded(start: Start) -> None:
     running = start("service:app", "--reload", BODY="for ever", DRAIN="0.1")
     (old,) = running.until_runs(1)
@@ -78,6 +81,7 @@ def test_a_drain_is_bounded(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.long
 def test_a_handler_that_blocks_does_not_stop_a_reload(start: Start) -> None:
     running = start("service:app", "--reload", BODY="block", DRAIN="0")
     running.until_noted("began")
@@ -88,6 +92,7 @@ def test_a_handler_that_blocks_does_not_stop_a_reload(start: Start) -> None:
     assert running.end(signal.SIGINT) == 1
 
 
+@pytest.mark.long
 def test_a_mistake_in_the_new_code_waits_for_the_next_change(start: Start) -> None:
     running = start("service:app", "--reload")
     (first,) = running.until_runs(1)
@@ -114,6 +119,7 @@ def test_a_signal_while_it_waits_for_a_change(start: Start, source: str, tmp_pat
     assert running.end() == 0
 
 
+@pytest.mark.long
 def test_a_signal_and_a_change_while_the_code_is_imported(start: Start, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(SLOW)
     running = start("slow:app", "--reload")
@@ -138,6 +144,7 @@ def test_a_second_signal_ends_at_once(start: Start) -> None:
     assert not running.noted("ended")
 
 
+@pytest.mark.long
 def test_a_crashed_worker_comes_back(start: Start) -> None:
     running = start("service:app", "--reload")
     (victim,) = running.until_runs(1)
@@ -147,6 +154,7 @@ def test_a_crashed_worker_comes_back(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.long
 def test_a_hangup_is_like_a_change(start: Start) -> None:
     running = start("service:app", "--reload", "--workers", "2")
     old = running.until_runs(2)
@@ -164,6 +172,7 @@ def test_the_end_of_the_parent_drains_the_worker(start: Start) -> None:
     assert running.noted("ended") == workers
 
 
+@pytest.mark.long
 def test_many_changes_at_once_are_one(start: Start) -> None:
     running = start("service:app", "--reload")
     running.until_runs(1)
@@ -175,6 +184,7 @@ def test_many_changes_at_once_are_one(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.long
 def test_the_configuration_file_is_watched_too(start: Start, tmp_path: Path) -> None:
     """Also when it lies elsewhere than the source, and is not there yet."""
     source = tmp_path / "source"

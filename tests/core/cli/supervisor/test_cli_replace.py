@@ -33,6 +33,7 @@ def hang_up(running: Running) -> None:
     running.process.send_signal(signal.SIGHUP)
 
 
+@pytest.mark.long
 def test_workers_are_replaced_one_by_one(start: Start) -> None:
     running = start("service:app", "--workers", "2", BODY="until the drain")
     old = running.until_runs(2)
@@ -55,6 +56,7 @@ def test_workers_are_replaced_one_by_one(start: Start) -> None:
     assert running.noted("ended") == old | new
 
 
+@pytest.mark.long
 def test_a_single_worker_under_a_parent_is_replaced(start: Start) -> None:
     running = start("service:app", "--supervise")
     old = running.until_runs(1)
@@ -66,6 +68,7 @@ def test_a_single_worker_under_a_parent_is_replaced(start: Start) -> None:
     assert len(running.noted("ended")) == 3
 
 
+@pytest.mark.long
 @pytest.mark.repetition
 @pytest.mark.parametrize(
     ("source", "said"),
@@ -90,6 +93,7 @@ def test_what_cannot_run_replaces_nobody(start: Start, source: str, said: str) -
     assert running.noted("ended") == old
 
 
+@pytest.mark.long
 def test_what_is_mended_replaces_them(start: Start) -> None:
     running = start("service:app", "--supervise")
     old = running.until_runs(1)
@@ -103,6 +107,7 @@ def test_what_is_mended_replaces_them(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.long
 def test_another_hangup_gives_up_a_successor_that_waits(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     running.until_runs(2)
@@ -118,6 +123,7 @@ def test_another_hangup_gives_up_a_successor_that_waits(start: Start) -> None:
     running.until(running.nobody_left, "no worker is left")
 
 
+@pytest.mark.long
 def test_a_signal_while_a_successor_waits(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     old = running.until_runs(2)
@@ -131,6 +137,7 @@ def test_a_signal_while_a_successor_waits(start: Start) -> None:
     running.until(running.nobody_left, "no worker is left")
 
 
+@pytest.mark.long
 def test_a_successor_takes_the_place_of_one_that_died_meanwhile(start: Start) -> None:
     running = start("service:app", "--supervise")
     (old,) = running.until_runs(1)
@@ -145,6 +152,7 @@ def test_a_successor_takes_the_place_of_one_that_died_meanwhile(start: Start) ->
     assert running.end() == 0
 
 
+@pytest.mark.long
 def test_a_hangup_ends_the_pause_of_one_that_crashed(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     old = running.until_runs(2)
@@ -158,6 +166,7 @@ def test_a_hangup_ends_the_pause_of_one_that_crashed(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.long
 def test_a_worker_does_not_heed_a_hangup_itself(start: Start) -> None:
     """As when a service manager sends it to all processes of a service."""
     running = start("service:app", "--workers", "2", BODY="until the drain")

@@ -56,6 +56,7 @@ def test_a_second_signal_ends_at_once(start: Start) -> None:
     assert not running.noted("ended")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", ["1", "2"])
 def test_a_signal_that_comes_twice_is_one(start: Start, workers: str) -> None:
     """As `timeout` sends it: to a process, and then to its whole group."""
@@ -80,6 +81,7 @@ def test_a_hangup_drains_however_often_it_comes(start: Start) -> None:
     assert running.noted("done") == running.noted("ended") == {running.process.pid}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [(), ("--supervise",)])
 def test_a_hangup_that_is_ignored_stays_ignored(start: Start, options: tuple[str, ...]) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup does; children inherit it
@@ -127,6 +129,7 @@ def test_the_brokers_url_is_checked_with_everything_else(start: Start) -> None:
 # -- several
 
 
+@pytest.mark.long
 def test_several_workers_drain(start: Start) -> None:
     running = start("service:app", "--workers", "2", BODY="until the drain")
     workers = running.until_runs(2)
@@ -139,6 +142,7 @@ def test_several_workers_drain(start: Start) -> None:
     assert running.noted("done") == running.noted("ended") == workers
 
 
+@pytest.mark.long
 def test_a_signal_to_every_process_drains_too(start: Start) -> None:
     """As a service manager sends it. What the parent asks for must not count as a worker's second signal."""
     running = start("service:app", "--workers", "2", BODY="until the drain")
@@ -162,6 +166,7 @@ def test_a_second_signal_ends_all_at_once(start: Start) -> None:
     assert not running.noted("ended")
 
 
+@pytest.mark.long
 def test_a_killed_worker_comes_back(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     workers = running.until_runs(2)
@@ -175,6 +180,7 @@ def test_a_killed_worker_comes_back(start: Start) -> None:
     assert running.noted("ended") == again
 
 
+@pytest.mark.long
 def test_a_worker_that_drained_by_itself_comes_back(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     victim = min(running.until_runs(2))
@@ -219,6 +225,7 @@ def test_a_signal_while_a_worker_still_imports(start: Start, tmp_path: Path) -> 
     running.until(running.nobody_left, "no worker is left")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("app", "said"),
     [("wrong", "1. first('a'): workers: 0 is below 1"), ("refused", "the password is wrong"), ("absent", "Apps in it")],
@@ -230,6 +237,7 @@ def test_what_cannot_start_is_said_once(start: Start, app: str, said: str) -> No
     assert "ended with exit code 1 before it ran\n" in running.said
 
 
+@pytest.mark.long
 def test_one_that_cannot_start_ends_the_others(start: Start) -> None:
     running = start("service:narrow", "--workers", "2")
     assert running.code() == 1
@@ -246,6 +254,7 @@ def test_a_signal_while_the_workers_wait_for_a_server(start: Start) -> None:
     running.until(running.nobody_left, "no worker is left")
 
 
+@pytest.mark.long
 def test_one_that_comes_back_broken_does_not_end_the_others(start: Start) -> None:
     """A deployment is half done, and a worker crashes meanwhile."""
     running = start("service:app", "--workers", "2")
@@ -260,6 +269,7 @@ def test_one_that_comes_back_broken_does_not_end_the_others(start: Start) -> Non
     assert running.end() == 0
 
 
+@pytest.mark.long
 def test_one_that_comes_back_broken_ends_the_service_when_it_was_the_last(start: Start) -> None:
     running = start("service:app", "--supervise")
     (worker,) = running.until_runs(1)
@@ -304,6 +314,7 @@ def test_the_pause_grows() -> None:
     assert bounds[-1] == 30.0
 
 
+@pytest.mark.long
 def test_only_some_subscribers(start: Start) -> None:
     running = start("service:app", "--only", "work")
     running.until_said("runs with 1 subscriber")

@@ -34,6 +34,7 @@ def built(broker: Broker, source: object, **options: Any) -> bool:
     return True
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.cases("repetition", options={"ordered_by": "key", "dead_letter": None})  # the same values again
 @pytest.mark.filterwarnings("ignore:Possible nested set:FutureWarning")  # of a pattern that is no text
@@ -67,6 +68,7 @@ def test_no_value_of_a_source_object_breaks_the_build(broker: Broker, source: ms
             built(in_memory, msgspec.structs.replace(source, **{field: value}), **options)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("field", Exchange.__struct_fields__)
 @pytest.mark.slow
 def test_no_value_of_an_exchange_breaks_the_build(field: str) -> None:

@@ -222,7 +222,7 @@ class Trial:
                 assert first == sorted(first), f"the order of {key}: {numbers}"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_fuzz(monkeypatch: pytest.MonkeyPatch) -> None:
     def soon(attempt: int) -> float:
         return 0.001

@@ -52,6 +52,7 @@ async def test_acknowledgements_of_a_backlog_are_sent_every_20_ms():
     assert len(source.settled_in) < 200
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 5, 8, 10, 16, 40, 100])
 @pytest.mark.parametrize("round_trip", [0.0003, 0.0033])

@@ -123,7 +123,7 @@ def test_an_app_that_waits_for_its_server_is_alive_and_not_ready(start: Start) -
     assert get(f"{url}/health/ready")[0] == 503
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_several_processes_have_one_port(start: Start) -> None:
     running = start("service:app", "--workers", "2", "--http", "127.0.0.1:0")
     workers = running.until_runs(2)
@@ -138,7 +138,7 @@ def test_several_processes_have_one_port(start: Start) -> None:
     assert running.end() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_paused_subscriber_stays_paused_in_a_new_process(start: Start) -> None:
     running = start("service:app", "--workers", "2", "--http", "127.0.0.1:0", STREAMFW_HTTP_TOKEN=TOKEN)
     workers = running.until_runs(2)
@@ -160,6 +160,7 @@ def paused(url: str) -> list[str]:
     return re.findall(r"^streamfw_subscriber_paused\{.*\} (\d)\.0$", get(f"{url}/metrics")[1], re.MULTILINE)
 
 
+@pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--workers", "2"]])
 def test_a_port_in_use(start: Start, options: list[str]) -> None:

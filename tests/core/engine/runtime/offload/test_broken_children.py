@@ -33,6 +33,7 @@ URL = "sqlite:///shop.db"
 run = runner()
 
 
+@pytest.mark.long
 def test_after_a_failed_deploy(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     port = free_port()
@@ -70,6 +71,7 @@ def test_after_a_failed_deploy(tmp_path, monkeypatch):
         assert running.end() == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("source", "reason"),
     [
