@@ -261,7 +261,7 @@ SPELLERS = (
 )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_core_knows_no_back_end_by_its_scheme_or_its_classes():
     """Sentences may give examples. A text that is only such a name is there to be compared with something."""
     names = re.compile(

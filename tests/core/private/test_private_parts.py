@@ -82,7 +82,7 @@ def own_names(nodes):
             yield node.id
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_no_private_name_is_used_without_being_listed():
     trees = {name: list(ast.walk(ast.parse(path.read_text()))) for name, path in files().items()}
     allowed = {name.partition(".")[0]: {*OF_PYTHON.split(), "_had_flags"} for name in trees}

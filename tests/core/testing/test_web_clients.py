@@ -103,7 +103,7 @@ def api_of(web, jobs):
     return api
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/async", "/def"])
 @pytest.mark.parametrize("has_lifespan", [False, True])
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -207,7 +207,7 @@ def url(tmp_path):
     return f"sqlite:///{tmp_path}/shop.db"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("live", [False, True])
 @pytest.mark.parametrize("kind", ["session", "scoped", "connection"])
 def test_a_message_counts_once_from_its_commit_on(url, kind, live):
@@ -265,7 +265,7 @@ async def test_a_relay_that_is_quicker_than_the_assertion_adds_nothing(url):
         assert orders_in(tb) == [1]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("live", [False, True])
 @pytest.mark.parametrize("has_lifespan", [False, True])
 def test_a_web_process_with_a_store_and_sessions(url, has_lifespan, live):

@@ -56,7 +56,7 @@ async def test_a_handler_stays_a_plain_function_and_belongs_to_its_router_alone(
     assert [d.name for d in router.declarations()] == ["a.b"]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_router_may_be_used_under_two_prefixes() -> None:
     common = Router()
 
@@ -94,7 +94,7 @@ def test_a_misspelt_option_of_a_router_is_told_at_build() -> None:
         App(router, brokers={"default": MemoryBroker()}).build()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_routers_cannot_contain_each_other() -> None:
     one, other, third = Router("1."), Router("2."), Router("3.")
     one.include(other)

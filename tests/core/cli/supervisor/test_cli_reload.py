@@ -38,7 +38,6 @@ def ran(running: Running) -> list[int]:
     return [int(pid) for pid in re.findall(r"worker 1 is process (\d+)", running.said)]
 
 
-@pytest.mark.long
 def test_a_change_runs_the_new_code(start: Start) -> None:
     running = start("service:app", "--reload")
     for number in range(1, 4):

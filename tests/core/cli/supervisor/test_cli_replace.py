@@ -33,7 +33,6 @@ def hang_up(running: Running) -> None:
     running.process.send_signal(signal.SIGHUP)
 
 
-@pytest.mark.long
 def test_workers_are_replaced_one_by_one(start: Start) -> None:
     running = start("service:app", "--workers", "2", BODY="until the drain")
     old = running.until_runs(2)

@@ -129,7 +129,6 @@ def test_the_brokers_url_is_checked_with_everything_else(start: Start) -> None:
 # -- several
 
 
-@pytest.mark.long
 def test_several_workers_drain(start: Start) -> None:
     running = start("service:app", "--workers", "2", BODY="until the drain")
     workers = running.until_runs(2)
@@ -166,7 +165,6 @@ def test_a_second_signal_ends_all_at_once(start: Start) -> None:
     assert not running.noted("ended")
 
 
-@pytest.mark.long
 def test_a_killed_worker_comes_back(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     workers = running.until_runs(2)

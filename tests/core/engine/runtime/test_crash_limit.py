@@ -60,7 +60,7 @@ def marked(function, **options):
     return subscriber("numbers", run_in="process", backoff=QUICKLY, **options)(function)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("is_batch", [False, True])
 async def test_a_message_that_kills_its_child_ends_alone(is_batch: bool) -> None:
     letters: list[Message] = []

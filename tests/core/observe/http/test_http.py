@@ -123,7 +123,7 @@ def test_an_app_that_waits_for_its_server_is_alive_and_not_ready(start: Start) -
     assert get(f"{url}/health/ready")[0] == 503
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_several_processes_have_one_port(start: Start) -> None:
     running = start("service:app", "--workers", "2", "--http", "127.0.0.1:0")
     workers = running.until_runs(2)
