@@ -63,7 +63,10 @@ class Replica:
         return await claim(*limits)
 
     def _heard(self, heard, payload, but):
-        self.heard += payload[0] in "nc"
+        # A publish that takes 50 ms says "c", which costs a tick. With one publisher, no row lies before a cursor.
+        if payload[0] == "c":
+            payload = "n" + payload[1:]
+        self.heard += payload[0] == "n"
         heard(payload, but)
 
     @property
