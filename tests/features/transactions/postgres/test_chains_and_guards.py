@@ -51,26 +51,26 @@ def test_what_keeps_a_commit_with_an_inbox_from_beginning_the_next_transaction(r
 
 
 @pytest.mark.parametrize(
-    ("error", "state", "status", "rolls_back"),
+    ("error", "state", "result"),
     [
-        (asyncpg.InFailedSQLTransactionError, "open", "ROLLBACK", False),
-        (asyncpg.UniqueViolationError, "ended", None, False),
-        (asyncpg.AdminShutdownError, "closed", None, False),
-        (asyncpg.QueryCanceledError, "rows remain", None, True),
-        (asyncpg.QueryCanceledError, "open", "COMMIT", True),
-        (asyncpg.LockNotAvailableError, "open", "COMMIT", True),
-        (asyncpg.DiskFullError, "open", "COMMIT", False),
+        (asyncpg.InFailedSQLTransactionError, "open", "ROLLBACK"),
+        (asyncpg.UniqueViolationError, "ended", asyncpg.UniqueViolationError),
+        (asyncpg.AdminShutdownError, "closed", asyncpg.AdminShutdownError),
+        (asyncpg.LockNotAvailableError, "open", "COMMIT"),
+        (asyncpg.SerializationError, "open", "COMMIT"),
+        (asyncpg.QueryCanceledError, "open", BrokerUnavailable),
+        (asyncpg.DiskFullError, "open", BrokerUnavailable),
     ],
 )
-async def test_an_error_of_the_next_transaction_does_not_fail_the_commit(error, state, status, rolls_back, monkeypatch):
+async def test_a_commit_counts_only_if_the_error_is_surely_of_the_next_transaction(error, state, result, monkeypatch):
     monkeypatch.setattr(transaction, "run_script", AsyncMock(side_effect=error("text")))
     unit = before_its_commit()
     unit.link.is_closed.return_value = state == "closed"
     unit.link.is_in_transaction.return_value = state != "ended"
-    unit.link.fetch.return_value = [(1,)] if state == "rows remain" else []
-    with nullcontext() if status else pytest.raises(error):
-        assert await unit._commit() == status
-    assert unit.link.execute.called is rolls_back
+    with nullcontext() if isinstance(result, str) else pytest.raises(result):
+        assert await unit._commit() == result
+    assert unit.link.execute.called is (result == "COMMIT")  # the rollback of the next transaction
+    assert unit.link.terminate.called is (result is BrokerUnavailable)
 
 
 async def test_a_handler_that_sets_its_isolation_turns_off_only_the_guard_of_its_own_kind(database, migrated):
