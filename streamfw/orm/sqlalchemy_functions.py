@@ -1,7 +1,7 @@
 """Asks the database's catalog whether a query calls a function that may write, as in ``select debit(..)``.
 
-With ``Sessions(join=True)``, streamfw must know which statements write, to tell what a rollback undoes. By its text
-alone, such a query looks like a read. The answers are cached for each engine.
+streamfw must know which statements write, to tell what a session's rollback undoes. By its text alone, such a query
+looks like a read. The answers are cached for each engine.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Dialect
+from sqlalchemy import Connection, CursorResult, Dialect
 
 from .statement_effects import Effect, ParsedStatement
 
@@ -42,6 +42,15 @@ def effect_with_functions(connection: Connection, statement: ParsedStatement) ->
         writers = _query_writing_functions(connection, uncached)
         cached.update({name: name in writers for name in uncached})
     return Effect.WRITE if any(cached[name] for name in statement.calls) else statement.effect
+
+
+def has_changed_nothing(statement: ParsedStatement, sql: str, result: CursorResult[object]) -> bool:
+    """Return whether an update or delete has matched no row.
+
+    A conditional update is a common way to check a balance. If it matches nothing, the session may end without a
+    commit.
+    """
+    return statement.verb in ("update", "delete") and ";" not in sql and not result.returns_rows and result.rowcount == 0
 
 
 def writing_functions(dialect: Dialect, statement: ParsedStatement) -> set[str]:

@@ -4,9 +4,9 @@ The store sends ``BEGIN`` and ``COMMIT`` itself, directly on the driver's connec
 handler's commit together. SQLAlchemy's transaction only mirrors that. A `SessionLoan` goes through these stages:
 
 - `open` takes a connection from the engine.
-- `call` runs a handler with a new session, whose ``commit()`` only flushes. One transaction can have several calls, and
-  `forget_call` precedes the rollback of one.
-- `join` is called for each publish and each step. A rollback of the session must undo those too.
+- `call` runs a handler with a new session, which a `SessionParameter` follows. One transaction can have several calls,
+  and `forget_call` precedes the rollback of one.
+- `join` is called for each publish and each step.
 - `end` follows the store's commit or rollback. After a commit, it runs the sessions' ``after_commit`` listeners.
   `_successor` takes its place if the commit has begun the next transaction.
 """
@@ -19,20 +19,20 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
-from sqlalchemy import Connection, Engine, Transaction, event, inspect, util
+from sqlalchemy import Connection, CursorResult, Engine, Transaction, event, inspect, util
 from sqlalchemy.engine import NestedTransaction
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
-from sqlalchemy.orm import Session, SessionTransaction, sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.pool import PoolProxiedConnection
 
 from streamfw.contracts.store.sql import Loan, Undo
-from streamfw.contracts.store.watch import StatementWatch, ended_in_handler_error
+from streamfw.contracts.store.watch import StatementWatch
 from streamfw.outcome.call_result import reason_to_undo, reraise_unless_success
 from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.private import sqlalchemy as private
 from streamfw.private.pools import discard_idle
-from streamfw.private.sqlalchemy import LentConnection
-from streamfw.unit_of_work import context_after_commit
+from streamfw.private.sqlalchemy import LentConnection, partly_undone_error
+from streamfw.unit_of_work import context_after_commit, current_unit
 from streamfw.unit_of_work.callers import binds_of_session
 from streamfw.unit_of_work.connection_locks import refuse_connection_lock
 from streamfw.unit_of_work.sync_test_thread import in_handler_thread
@@ -41,6 +41,7 @@ from streamfw.util.contexts import await_in_context
 from .base import SESSION, is_connection_closed
 from .databases import DatabaseKeys
 from .sqlalchemy_escapes import keys_of_engine
+from .sqlalchemy_parameter import SessionParameter
 from .sqlalchemy_savepoints import begin_on_sqlite, follow_savepoints, take_savepoint
 from .sqlalchemy_waits import report_waits_of
 
@@ -59,25 +60,22 @@ class SessionLoan(Loan):
 
     _connection_class = LentConnection
 
-    def __init__(self, maker: Maker, blocking: bool) -> None:
+    def __init__(self, maker: Maker, blocking: bool, delay_listeners: bool | None) -> None:
         self._maker = maker
+        self._delay_listeners = delay_listeners
         self._blocking = blocking
         self._run_blocking = in_handler_thread if blocking else util.greenlet_spawn
         self._cleanup = ExitStack()
         self.watch = StatementWatch()
-        # The sessions whose listeners run after the commit. Each comes with the context variables of its handler, and
-        # its `StatementWatch.point`, which tells whether a rollback to a savepoint has undone it.
-        self._flushed_sessions: list[tuple[Session, Context, Callable[[], bool]]] = []
-        self._running_session: Session | None = None  # the session of the handler that is running
+        # What runs after the commit, for the sessions' listeners. Each comes with the context variables of its handler,
+        # and its `StatementWatch.point`, which tells whether a rollback to a savepoint has undone it.
+        self._after_commit: list[tuple[Callable[[], object], Context, Callable[[], bool]]] = []
+        self._parameter: SessionParameter | None = None  # of the handler that is running
         self._last_session: Session | None = None  # the session of the last call that has ended
         self._handler_session: object = None  # the session as its handler got it, which may be async
         self._has_steps = False  # whether a step may read the session's objects after the commit
         # Whether the driver is asyncpg, for which SQLAlchemy's adapter tracks the transaction itself.
         self._on_asyncpg = False
-        # The session transactions of the last call that have publishes or steps.
-        self._joined_transactions: set[SessionTransaction] = set()
-        # The session transaction that `join` has begun, before the handler did.
-        self._begun_early: SessionTransaction | None = None
 
     def open(self, engine: Engine | AsyncEngine, pooled: PoolProxiedConnection | None = None) -> None:
         """Take a connection from `engine` unless `pooled` is one, and begin SQLAlchemy's transaction on it."""
@@ -124,7 +122,7 @@ class SessionLoan(Loan):
             self._transaction.commit()  # sends nothing, because the connection still has its `watch`
             self._connection.watch = None
             pooled = private.take_pooled(self._connection)
-        successor = SessionLoan(self._maker, self._blocking)
+        successor = SessionLoan(self._maker, self._blocking, self._delay_listeners)
         successor.open(self._engine, pooled)
         return successor
 
@@ -137,6 +135,20 @@ class SessionLoan(Loan):
         self._adapter = connection.connection.dbapi_connection
         self._cleanup.callback(self._transaction.close)
         follow_savepoints(connection, self.watch, self._cleanup)
+        # It is no `LentConnection`, so its statements and publishes are followed from outside.
+        for name, listener in (("before_cursor_execute", self._count_statement), ("after_execute", self._record)):
+            event.listen(connection, name, listener)
+            self._cleanup.callback(event.remove, connection, name, listener)
+        vars(connection).update(recorder=None, for_store=partial(LentConnection.for_store, self._connection))
+        self._cleanup.callback(vars(connection).pop, "for_store")
+
+    def _count_statement(self, *_: object) -> None:
+        self.watch.use()
+
+    def _record(self, *arguments: object) -> None:
+        result = arguments[-1]
+        if self._parameter is not None and isinstance(result, CursorResult):
+            self._parameter.record_statement(result.context.statement, result)
 
     def begin_before_savepoints(self) -> None:
         """Make SQLite send ``BEGIN`` before a savepoint. This is for the memory broker, where no store sends it."""
@@ -199,73 +211,43 @@ class SessionLoan(Loan):
         session = self._maker(bind=self._bind, binds=None, join_transaction_mode="rollback_only")
         self._handler_session = session
         sync_session = cast(Session, getattr(session, "sync_session", session))
-        connection = self._connection
-        vars(sync_session)["get_bind"] = lambda *_, **__: connection  # a routing session must not leave the transaction
-        # Replace `begin` and `close` on this one session.
-        vars(sync_session)["begin"] = partial(self._begin_session, sync_session)
-        vars(sync_session)["close"] = partial(self._close_session, sync_session)
-        self._cleanup.callback(_close_for_good, sync_session)
-        self._running_session = sync_session
+        self._cleanup.callback(sync_session.close)
         self._has_steps = False
-        self._joined_transactions = set()
         bound_handler = partial(
             handler,
             *(session if argument is SESSION else argument for argument in args),
             **{name: session if argument is SESSION else argument for name, argument in kwargs.items()},
         )
+        parameter = SessionParameter(sync_session, self._connection, self.watch, self._roll_back, self._delay_listeners)
+        self._parameter = self._connection.recorder = parameter
+        for argument in (*args, *kwargs.values()):
+            self._hand_out(argument)
         if not self._blocking:
-            return self._call_async(cast("Callable[[], Awaitable[object]]", bound_handler), sync_session)
+            return self._call_async(cast("Callable[[], Awaitable[object]]", bound_handler), parameter)
         try:
-            result = bound_handler()
-        except MAY_SUCCEED as raised:  # `Ack` and `PartialFailure`, which can mean success
-            result = reraise_unless_success(raised)
-        except InvalidRequestError as raised:
-            result = raised  # `_finish_call` raises it, or a better error
+            try:
+                result = bound_handler()
+            except MAY_SUCCEED as raised:  # `Ack` and `PartialFailure`, which can mean success
+                result = reraise_unless_success(raised)
+            except InvalidRequestError as raised:
+                result = raised  # `_finish_call` raises it, or a better error
+            return self._finish_call(parameter, result)
         finally:
-            self._running_session = None
-            self._last_session = sync_session
-        return self._finish_call(sync_session, result)
+            self._end_call(parameter)
 
-    def _begin_session(self, session: Session, nested: bool = False) -> SessionTransaction:
-        """Replace the session's ``begin()``: reuse the transaction that `join` has begun, and send a savepoint at once.
-
-        SQLAlchemy would send ``SAVEPOINT`` only with its own next statement.
-        """
-        begun_early = self._begun_early
-        self._begun_early = None
-        if not nested and begun_early is not None and begun_early is session.get_transaction():
-            return begun_early
-        transaction = type(session).begin(session, nested=nested)
-        if nested:
-            session.connection()  # makes the session send SAVEPOINT now
-        return transaction
-
-    def _close_session(self, session: Session) -> None:
-        """Replace the session's ``close()``: flush first if the handler has published or added a step.
-
-        A publish must not be committed without the objects that were added.
-        """
-        if (
-            session is self._running_session
-            and session.is_active
-            and session.get_transaction() in self._joined_transactions
-        ):
-            session.flush()
-        type(session).close(session)
-
-    async def _call_async(self, handler: Callable[[], Awaitable[object]], session: Session) -> object:
+    async def _call_async(self, handler: Callable[[], Awaitable[object]], parameter: SessionParameter) -> object:
         try:
-            result = await handler()
-        except MAY_SUCCEED as raised:
-            result = reraise_unless_success(raised)
-        except InvalidRequestError as raised:
-            result = raised
+            try:
+                result = await handler()
+            except MAY_SUCCEED as raised:
+                result = reraise_unless_success(raised)
+            except InvalidRequestError as raised:
+                result = raised
+            return await util.greenlet_spawn(self._finish_call, parameter, result)
         finally:
-            self._running_session = None
-            self._last_session = session
-        return await util.greenlet_spawn(self._finish_call, session, result)
+            self._end_call(parameter)
 
-    def _finish_call(self, session: Session, result: object) -> object:
+    def _finish_call(self, parameter: SessionParameter, result: object) -> object:
         """Flush the session of a handler whose writes are to be kept, and return the handler's `result`.
 
         A `result` that is an `InvalidRequestError` is raised. If the session has rolled back the whole transaction,
@@ -275,44 +257,62 @@ class SessionLoan(Loan):
         if error is None and reason_to_undo(result) is not None:
             return result  # the call has failed, and its writes will be undone
         if not self._transaction.is_active:
-            raise ended_in_handler_error("session.begin_nested()") from error
+            raise partly_undone_error() from error
         if error is not None:
             raise error
+        session = parameter.session
         if self._has_steps:
             _load_expired(session)
-        if (transaction := session.get_transaction()) is not None:
+        transaction = session.get_transaction()
+        if transaction is not None:
             private.prepare_commit(transaction)  # runs the `before_commit` listeners, and flushes
-            self._flushed_sessions.append((session, context_after_commit(), self.watch.point()))
+        if private.observes_end(session):
+            self._plan_listeners(parameter)
         return result
 
-    async def join(self, for_step: bool = False) -> None:
-        """Tie a publish or a step to the session's transaction, so that a rollback of the session undoes it too.
-
-        See `Loan.join`. It sends nothing on the session's connection, because the caller may be one of the session's
-        listeners.
-        """
-        session = self._running_session
-        savepoint = None if session is None else session.get_nested_transaction()
-        if not self._transaction.is_active or (savepoint is not None and private.is_rolled_back(savepoint)):
-            raise ended_in_handler_error("session.begin_nested()")
-        if session is None:
+    def _plan_listeners(self, parameter: SessionParameter) -> None:
+        """Let the listeners of a flushed session run after the real commit."""
+        session = parameter.session
+        session.expire_on_commit = False  # once it is closed, nothing could be loaded again
+        context = context_after_commit()
+        if not parameter.delayed_commits:
+            if session.in_transaction():
+                self._after_commit.append((session.commit, context, self.watch.point()))
             return
-        self._has_steps |= for_step
-        # Without a transaction, a rollback of the session would do nothing.
-        if (transaction := session.get_transaction()) is None:
-            transaction = await self._run_blocking(session.begin)
-            self._begun_early = transaction
-        if not self._joined_transactions:
-            event.listen(session, "after_soft_rollback", self._on_session_rollback)
-        self._joined_transactions.add(transaction)
+        if session.in_transaction():
+            session.commit()  # it is delayed like the earlier ones, with which it shares `session.info`
+        self._after_commit.append((session.close, context, self.watch.point()))  # so that its objects are restored
+        for call_listeners, stands in parameter.delayed_commits:
+            self._after_commit.append((partial(call_listeners, False), context, stands))
 
-    def _on_session_rollback(self, _: Session, transaction: SessionTransaction) -> None:
-        """Roll back the connection's transaction when a session with publishes or steps rolls back.
+    def _end_call(self, parameter: SessionParameter) -> None:
+        parameter.end()
+        self._parameter = self._connection.recorder = None
+        self._last_session = parameter.session
 
-        A session that has sent no statement would not do that by itself.
-        """
-        if transaction in self._joined_transactions and self._transaction.is_active:
+    def _roll_back(self) -> None:
+        """End SQLAlchemy's transaction, so that further statements are refused, and the attempt fails."""
+        if self._transaction.is_active:
             self._transaction.rollback()
+
+    def _hand_out(self, connection: object) -> None:
+        """See `Loan._hand_out`. The use of the driver's connection counts as a write of the session."""
+        unit = current_unit()
+        if self._parameter is None or unit is None or unit.connection is None:
+            return
+        if connection is unit.connection:
+            self._parameter.has_raw_connection = True
+            self._parameter.record_write()
+
+    async def join(self, for_step: bool = False) -> None:
+        """Record a publish or a step, which a rollback of the session would undo. See `Loan.join`."""
+        parameter = self._parameter
+        savepoint = None if parameter is None else parameter.session.get_nested_transaction()
+        if not self._transaction.is_active or (savepoint is not None and private.is_rolled_back(savepoint)):
+            raise partly_undone_error()
+        if parameter is not None:
+            self._has_steps |= for_step
+            parameter.record_other_work()
 
     async def forget_call(self) -> None:
         """See `Loan.forget_call`."""
@@ -362,22 +362,17 @@ class SessionLoan(Loan):
                     self._cleanup.callback(stream.close)
             if commit:
                 self._transaction.commit()
-                self._commit_sessions()
+                # The stack calls them in reverse, and goes on after an error of a listener.
+                for work, context, stands in reversed(self._after_commit):
+                    if stands():
+                        self._cleanup.callback(self._run_after_commit, work, context)
 
-    def _commit_sessions(self) -> None:
-        """Let the cleanup begin with the commits of the sessions that have listeners. The others are only closed."""
-        # The stack calls them in reverse, and goes on after an error of a listener.
-        for session, context, was_kept in reversed(self._flushed_sessions):
-            if was_kept() and private.observes_end(session):
-                session.expire_on_commit = False  # once it is closed, nothing could be loaded again
-                self._cleanup.callback(self._call_commit_listeners, session, context)
-
-    def _call_commit_listeners(self, session: Session, context: Context) -> None:
-        """Commit a session that is already flushed, so that its listeners run, in the `context` of its handler."""
+    def _run_after_commit(self, work: Callable[[], object], context: Context) -> None:
+        """Call `work`, which runs listeners of a session, in the `context` of its handler."""
         if self._blocking:
-            context.run(session.commit)
+            context.run(work)
         else:  # what a listener awaits runs outside of its greenlet, and needs the context too
-            util.await_only(await_in_context(util.greenlet_spawn, session.commit, context))
+            util.await_only(await_in_context(util.greenlet_spawn, work, context))
 
 
 def binds_in(using: Any) -> list[object]:
@@ -388,13 +383,6 @@ def binds_in(using: Any) -> list[object]:
     if isinstance(session, Session):
         return binds_of_session(session)
     return [getattr(using, "sync_connection", using)]
-
-
-def _close_for_good(session: Session) -> None:
-    """Close a handler's session. Its replaced methods refer to it, and that cycle would delay freeing it."""
-    vars(session).pop("begin", None)
-    vars(session).pop("close", None)
-    session.close()
 
 
 def _load_expired(session: Session) -> None:

@@ -11,15 +11,17 @@ acknowledgement commit together. The public API is not enough for that. The file
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial, wraps
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn, Protocol, cast
 
 from sqlalchemy import Connection, CursorResult, Engine, QueuePool, __version__, util
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.pool import PoolProxiedConnection
 
-from streamfw.contracts.store.watch import StatementWatch, ended_in_handler_error
+from streamfw.contracts.store.watch import StatementWatch
+from streamfw.errors import BrokerRefused
 
 from . import PrivateParts
 
@@ -36,7 +38,9 @@ SESSIONS: Final = PrivateParts(
     "a session cannot share the transaction of a message",
     {
         "sqlalchemy.engine:Connection": "_commit_impl _rollback_impl _execute_context _handle_dbapi_exception",
-        "sqlalchemy.orm:SessionTransaction": "_prepare_impl _state",
+        "sqlalchemy.orm:SessionTransaction": "_connections _prepare_impl _state",
+        "sqlalchemy.orm:Session": "_autobegin_t _close_impl _is_clean _transaction",
+        "sqlalchemy.util.concurrency": "in_greenlet",
         "sqlalchemy.orm.session:SessionTransactionState": "DEACTIVE",
         "sqlalchemy.sql.compiler:SQLCompiler": "binds",
     },
@@ -322,6 +326,25 @@ def raise_adapted(adapter: Any, error: Exception) -> None:
     adapter._handle_exception(error)
 
 
+def partly_undone_error() -> BrokerRefused:
+    """Return the error for a handler whose session has rolled back the transaction of its message."""
+    return BrokerRefused(
+        "nothing of the message is stored, because the handler's session cannot be partly undone. It was rolled back "
+        "after an error, a write or a publish, or it was closed after a write or a publish with using=session. "
+        "Unflushed objects count as writes. To keep the work, call commit() first. To undo a part, as in "
+        "get-or-create, write `try: with session.begin_nested(): session.add(row)`, and no rollback() after `except "
+        "IntegrityError:`. To discard work, open a session of your own under Sessions(maker, join=True)"
+    )
+
+
+class WorkRecorder(Protocol):
+    """Learns what is done on a `LentConnection`."""
+
+    def record_statement(self, sql: str, result: CursorResult[object]) -> None: ...
+
+    def record_write(self) -> None: ...
+
+
 class LentConnection(Connection):
     """A connection whose transaction may belong to streamfw's store, and is only lent to a session.
 
@@ -332,8 +355,24 @@ class LentConnection(Connection):
 
     watch: StatementWatch | None = None
     check_sql: Callable[[str, str], None]  # set with `watch`; gets a statement and the dialect's name, and may refuse
+    recorder: WorkRecorder | None = None  # set while a handler with a session parameter runs
     rolled_back = False
     streams: tuple[CursorResult[Any], ...] = ()  # the results that read from a cursor of Postgres
+
+    @property
+    def connection(self) -> PoolProxiedConnection:
+        """The pooled connection. If the program takes it, that counts as a write, because its statements are unseen."""
+        if self.recorder is not None and self.watch is not None and not self.watch.running:
+            package = (sys._getframemodulename(1) or "").partition(".")[0]  # no frame in `get_raw_connection()`
+            if package not in ("sqlalchemy", "streamfw", "streamfw_postgres"):
+                self.recorder.record_write()
+        return super().connection
+
+    async def for_store[T](self, work: Callable[[], Awaitable[T]], writes: bool) -> T:
+        """Run statements of the store, such as a publish. `CallerConnection.run` finds this method by its name."""
+        if writes and self.recorder is not None:
+            self.recorder.record_write()
+        return await work()
 
     def commit(self) -> None:
         """Commit, unless the transaction is lent. Then this acts like ``session.commit()`` in a handler."""
@@ -360,7 +399,7 @@ class LentConnection(Connection):
         if self.watch is None:
             return super()._execute_context(dialect, constructor, statement, *args, **kwargs)
         if self.rolled_back:
-            raise ended_in_handler_error("session.begin_nested()")
+            raise partly_undone_error()
         sql = str(statement)
         self.check_sql(sql, dialect.name)
         has_values = any(args[0] or ()) or getattr(statement, "binds", None)  # `args[0]`: the parameters
@@ -368,6 +407,8 @@ class LentConnection(Connection):
             return self.exec_driver_sql(cleaned_sql)
         with self.watch.statement(sql):
             result = super()._execute_context(dialect, constructor, statement, *args, **kwargs)
+        if self.recorder is not None:
+            self.recorder.record_statement(sql, result)
         if dialect.name == "postgresql" and has_unread_rows(result):
             self.streams = (*filter(has_unread_rows, self.streams), result)
         return result

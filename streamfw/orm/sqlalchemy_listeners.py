@@ -1,8 +1,8 @@
-"""Delays the ``after_commit`` listeners of a joined session until the commit of the message.
+"""Delays the ``after_commit`` listeners of a session until the commit of the message.
 
-With ``Sessions(join=True)``, a session's ``commit()`` is not real: the message's transaction may still roll back. A
-listener that sends mail must not run yet. So `withhold` takes the listeners out of that commit, and returns a function
-that calls them after the real one.
+In a handler's transaction, a session's ``commit()`` is not real: the message may still be rolled back. A listener that
+sends mail must not run yet. So `withhold` takes the listeners out of that commit, and returns a function that calls
+them after the real one.
 
 By then, the session may have expired its objects, and a listener for rollbacks may have cleared ``session.info``, where
 programs collect their events. So both are saved at the session's commit, and restored for the listeners.
@@ -31,9 +31,10 @@ Listener: TypeAlias = Callable[[Session], object]
 _Collection: TypeAlias = list[object] | set[object] | dict[object, object]
 _COLLECTIONS: Final = (list, set, dict)
 _UNDECIDED: Final = (
-    "choose when the after_commit listener {} runs under Sessions(join=True). If it must wait for the real commit, as "
-    "for sending mail, pass delay_listeners=True. If it must keep its order with the other listeners, as for tracking "
-    "files, pass delay_listeners=False"
+    "choose when the after_commit listener {} runs, because a session's commit() in a transactional handler stores "
+    "nothing yet. If it must wait for the real commit, as for sending mail, pass delay_listeners=True to Sessions. If "
+    "it must keep its order with the other listeners, as for tracking files, pass delay_listeners=False. In an app "
+    "without a sessionmaker, write App(components=[Sessions(delay_listeners=..)])"
 )
 
 
