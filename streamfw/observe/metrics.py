@@ -81,6 +81,7 @@ _COUNTERS: Final = (
     ("released", "messages_released", "Messages that were returned to the queue or restarted, without an outcome."),
     ("lost", "messages_lost", "Deliveries that no longer belonged to this process."),
     ("reopened", "source_reopens", "How often the source broke and was opened again."),
+    ("deadlocks", "handler_deadlocks", "Transactions of handlers that were rolled back after a deadlock."),
     ("timeouts", "handler_timeouts", "Handlers that were cancelled by their timeout."),
 )
 

@@ -10,11 +10,12 @@ from typing import Final
 
 from streamfw.contracts.store.sql import is_outdated_plan
 
-__all__ = ["MYSQL_CONFLICTS", "is_conflict", "mysql_error_number"]
+__all__ = ["MYSQL_CONFLICTS", "deadlock_in", "is_conflict", "mysql_error_number"]
 
-# A serialization failure, and Postgres's code for a deadlock.
-_CONFLICT_SQLSTATES: Final = ("40001", "40P01")
-MYSQL_CONFLICTS: Final = (1020, 1213, 1412, 3101)
+_POSTGRES_DEADLOCK: Final = "40P01"
+_MYSQL_DEADLOCK: Final = 1213
+_CONFLICT_SQLSTATES: Final = ("40001", _POSTGRES_DEADLOCK)  # the first is a serialization failure
+MYSQL_CONFLICTS: Final = (1020, _MYSQL_DEADLOCK, 1412, 3101)
 """MySQL's error numbers for conflicts.
 
 They mean: a row has changed since the snapshot (1020), a deadlock (1213), a table has changed since the snapshot
@@ -42,23 +43,33 @@ def mysql_error_number(error: BaseException | None) -> int:
 
 
 def is_conflict(error: BaseException | None) -> bool:
-    """Return whether `error`, or one of its causes, means that the transaction should be repeated.
+    """Return whether `error`, or one of its causes, means that the transaction should be repeated."""
+    return _conflict_in(error) is not None
 
-    The errors of ORMs and of publishes have the driver's error as their cause.
-    """
+
+def deadlock_in(error: BaseException) -> BaseException | None:
+    """Return the driver's error if `error` is due to a deadlock. Unlike an ORM's error, it shows no values."""
+    conflict = _conflict_in(error)
+    if getattr(conflict, "sqlstate", None) == _POSTGRES_DEADLOCK or mysql_error_number(conflict) == _MYSQL_DEADLOCK:
+        return conflict
+    return None
+
+
+def _conflict_in(error: BaseException | None) -> BaseException | None:
+    """Return the driver's error of a conflict. The errors of ORMs and of publishes have it as their cause."""
     for _ in range(12):  # causes may form a cycle
         if error is None:
-            return False
+            return None
         if isinstance(error, BaseExceptionGroup):
-            return any(map(is_conflict, error.exceptions))
+            return next(filter(None, map(_conflict_in, error.exceptions)), None)
         number = mysql_error_number(error)
         if (
             number in MYSQL_CONFLICTS
             or getattr(error, "sqlstate", None) in _CONFLICT_SQLSTATES
             or is_outdated_plan(error)
         ):
-            return True
+            return error
         # A conflict on MySQL ends the whole transaction, so an ORM's rollback fails too, and its error hides the
         # conflict. The conflict is then that error's `__context__`.
         error = error.__context__ if number in _MYSQL_ERRORS_AFTER_ROLLBACK else error.__cause__
-    return False
+    return None

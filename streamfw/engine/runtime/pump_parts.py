@@ -98,6 +98,7 @@ class PumpParts:
         )
 
         callbacks = PoolCallbacks(
+            counters=self.counters,
             dispatch=self.dispatcher.dispatch,
             forget_lost=self.dispatcher.forget_lost,
             wake_fetcher=self.budget.wake_fetcher,

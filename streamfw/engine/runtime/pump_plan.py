@@ -116,6 +116,7 @@ class PumpCounters(msgspec.Struct):
     expired: int = 0
     released: int = 0
     lost: int = 0
+    deadlocks: int = 0  # transactions of its handler that the database has ended for that reason
     reopened: int = 0  # how often the source was opened again after an error
 
     @classmethod
