@@ -48,7 +48,7 @@ def test_each_type_is_the_first_of_a_process(project, library, container, route)
 
     program = project.start("python", "alone.py")
     for count in range(1, len(expected) + 1):
-        program.until(lambda: program.output.count("\n") >= count)  # noqa: B023
+        program.until(lambda count=count: program.output.count("\n") >= count)
     assert program.wait().splitlines() == expected
 
 

@@ -80,6 +80,7 @@ async def test_equal_work_is_done_once_for_all_subscribers():
     calls = await calls_of_a_test(plain(5))
     assert calls["JsonCodec.decoder"] == 1
     assert calls["_models_in"] == one["_models_in"] > 0
+    assert calls["hints_of"] == 2 * 5  # for the parameters and the result, whose functions a decorator can make differ
     assert calls["signature_of"] == 5
     assert calls["faststream_mistake"] == 5
     assert calls["option_mistakes"] == 5

@@ -31,7 +31,7 @@ def case_of(name, field_type, sample):
         case "dataclass":
             annotation = dataclasses.make_dataclass("Order", [("value", field_type)])
         case "TypedDict":
-            annotation = TypedDict("Order", {"value": field_type})  # noqa: UP013
+            annotation = TypedDict("Order", {"value": field_type})  # noqa: UP013 - its type is a variable
         case "union":
             annotation = library.union_of(field_type)
         case "list":

@@ -1,4 +1,4 @@
-"""What each version of the till publishes. A driver must quote or escape much of it."""
+"""The messages of all versions of the till. A driver must quote or escape much of them."""
 
 from streamfw import App
 
