@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
+from weakref import WeakSet
 
 from streamfw.brokerkit.sql.database import ResultRow
 from streamfw.contracts.store.watch import SilenceCheck
@@ -41,6 +42,7 @@ class HandlerSessions:
       So does `read_apart`, for the queries that would fix a handler's snapshot.
     - `setup_sql` is the first statement of each transaction. `has_xa` is the option `xa`.
     - `lender_levels` has the ORMs that are known to use the broker's database, with their sessions' isolation level.
+    - `opened` has the connections that `connect` has opened, as opposed to those of the program's own engines.
     - `read_only`: the server has refused a handler's write. No handler starts until a write works again.
     """
 
@@ -56,6 +58,8 @@ class HandlerSessions:
         self.pool = LinkPool(login, self.size, _IDLE_SECONDS, "autocommit = 0", for_handlers=True)
         self.silence = SilenceCheck(self.timeout, owner)  # finds statements of handlers that get no reply
         self.lender_levels: dict[object, str] = {}
+        self.opened = WeakSet[object]()
+        self.database = settings.database
         self.stated_level = settings.isolation
         self.read_only = False
         self.has_xa = settings.xa
@@ -93,7 +97,9 @@ class HandlerSessions:
         See `streamfw.contracts.store.sql.Origin`.
         """
         link = await self.login.connect(f"wait_timeout = {_IDLE_SECONDS}, autocommit = 0", for_handlers=True)
-        if not blocking:
-            return link.driver
-        link.close()  # this connection was only opened to find out whether the server has TLS
-        return await self.login.connect_blocking(_IDLE_SECONDS)
+        driver: object = link.driver
+        if blocking:
+            link.close()  # this connection was only opened to find out whether the server has TLS
+            driver = await self.login.connect_blocking(_IDLE_SECONDS)
+        self.opened.add(driver)
+        return driver

@@ -76,6 +76,7 @@ class Link:
     - `used_at`: the monotonic time of its last script.
     - `timeout`: seconds per script.
     - `token`: the name of a lock that its session holds, by which `reaper` finds that session on the server.
+    - `is_reusable`: False once a handler has changed its session.
     - `waiting_since`: the monotonic time at which it sent a short script that has no reply yet, or else infinity.
     """
 
@@ -88,6 +89,7 @@ class Link:
         self.used_at = time.monotonic()
         self.token = new_token()
         self.waiting_since = math.inf
+        self.is_reusable = True
 
     def keep_alive(self) -> None:
         """Send TCP keepalive probes: a handler or a row lock can hold the connection idle for long."""

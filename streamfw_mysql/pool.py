@@ -96,8 +96,10 @@ class LinkPool:
         if link.is_broken or link.in_transaction:
             link.close()
             self._login.abandon(link.token)
-        else:
+        elif link.is_reusable:
             self._unused.append(link)
+        else:
+            link.close()
 
     def close(self) -> None:
         """Close all connections, also those in use."""

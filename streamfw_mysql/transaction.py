@@ -16,6 +16,9 @@ Above read committed, the first read without locks fixes the snapshot of a trans
 locks a row afterwards would still read what was there before it got the lock. So until the handler has ended, such
 reads of ours run on another connection.
 
+A handler's ``use`` or ``set`` outlasts its transaction, even a rollback, and no statement resets a session. So a
+connection of ours is closed after such a change.
+
 A `LentLink` is the connection of a loan.
 """
 
@@ -26,16 +29,17 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import cache, partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import asyncmy
 
-from streamfw.brokerkit.sql.database import Work
+from streamfw.brokerkit.sql.database import Session, Work
 from streamfw.contracts.store.sql import Lender, Loan
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.unit_of_work.connection_locks import refuse_connection_lock
 from streamfw.unit_of_work.orm_watch import OrmWatch
+from streamfw.unit_of_work.session_settings import changes_session, refuse_change_in_shared_commit
 from streamfw.unit_of_work.time_limits import limit_reached
 
 from .connection_proxy import ConnectionProxy
@@ -182,19 +186,23 @@ class HandlerTransaction(LongTransaction):
     The owner calls `begin`, runs the handler, calls `commit` or `undo`, and always calls `close`. Between these calls,
     `run` executes our own work, such as a publish. `handlers` has the pool and the other state that all transactions
     share. `watch` tracks the handler's statements: which one is waiting, and which one has failed or was cancelled.
-    `internal` marks a transaction of streamfw itself.
+    `internal` marks a transaction of streamfw itself, and `shared` one in which several handlers run.
     """
 
     connection: object = None  # what the handler gets
     loan: Loan | None = None  # the ORM's hold on the connection, if there is a lender
     has_snapshot = False  # see `OpenTransaction`
 
-    def __init__(self, handlers: HandlerSessions, lender: Lender | None, internal: bool = False) -> None:
+    def __init__(
+        self, handlers: HandlerSessions, lender: Lender | None, internal: bool = False, shared: bool = False
+    ) -> None:
         super().__init__(handlers.pool, (handlers.setup_sql,))
         self._handlers = handlers
         self._lender = lender
         self.watch = StatementWatch()  # sees the handler's statements
         self._is_internal = internal
+        self._is_shared = shared
+        self._has_changed_session = False  # by a statement of the handler
         self._session_row: Sequence[Any] = ()  # of `_SELECT_SESSION`: the session's id, its user and its idle limits
         self._began_at = time.monotonic()  # monotonic time
         self._token = new_token()  # names the XA transaction, and the lock by which `reaper` finds the session
@@ -297,14 +305,35 @@ class HandlerTransaction(LongTransaction):
             self._handlers.read_only = False
         await self.run(first or no_work, ("savepoint streamfw",), (_SELECT_SESSION,))
         self._session_row = self._last_result.rows[0]
+        self.watch.check_sql = self._note_session_change
         # Called if a statement gets no reply for long.
         self._handlers.silence.add(self.watch, self._abort_if_unresponsive)
         if isinstance(self._link, Link):
             driver = self._link.driver
             # An attribute of the instance hides the method until `close`.
             vars(driver)["query"] = partial(self._watched_query, driver)
+            vars(driver)["select_db"] = lambda db: self._watched_query(driver, _use_sql(db))
             if not self._handlers.has_xa:
                 vars(driver).update(dict.fromkeys(_FORBIDDEN_METHODS, _refuse_transaction_control))
+
+    def _has_own_connection(self) -> bool:
+        """Return whether streamfw has opened the connection, and not an engine of the program."""
+        return self._lender is None or self.connection in self._handlers.opened
+
+    def _note_session_change(self, sql: str) -> None:
+        """Record a statement of the handler that changes the session. In a shared transaction, refuse it."""
+        if self._is_shared and self._has_own_connection():
+            refuse_change_in_shared_commit(sql, "mysql")
+        elif changes_session(sql, "mysql"):
+            self._has_changed_session = True
+
+    async def _in_own_database[T](self, work: Work[T], session: Session) -> T:
+        """Run work in the broker's database, and then return to the one that the handler has chosen by ``use``."""
+        ((handler_database,),) = await session.rows("select database()")
+        cast(MySqlSession, session).defer(_use_sql(self._handlers.database))
+        result = await work(session)
+        cast(MySqlSession, session).defer(_use_sql(handler_database))
+        return result
 
     def holds_write_lock(self, file: str) -> bool:
         """Return False, because only SQLite has a write lock on a file."""
@@ -400,6 +429,8 @@ class HandlerTransaction(LongTransaction):
         """
         if self.watch.cancelled and self.was_ended():
             raise BrokerRefused(_CANCELLED)
+        if self._has_changed_session:
+            work = partial(self._in_own_database, work)
         try:
             return await super().run(work, first, last)
         except BrokerUnavailable as error:
@@ -425,8 +456,10 @@ class HandlerTransaction(LongTransaction):
         self.loan = None
         self._revoke_connection()
         self._handlers.silence.remove(self.watch)
+        must_close = self._has_changed_session and self._has_own_connection()
         if isinstance(link, Link):
-            for name in ("query", *_FORBIDDEN_METHODS):  # remove the overrides that `begin` has set
+            link.is_reusable = not must_close
+            for name in ("query", "select_db", *_FORBIDDEN_METHODS):  # remove the overrides that `begin` has set
                 vars(link.driver).pop(name, None)
         try:
             await super().close()
@@ -440,7 +473,7 @@ class HandlerTransaction(LongTransaction):
                     # The idle connections may be dead too, and each would cost another timeout.
                     self._pool.close_unused()
             if loan is not None:
-                loan.lost = link is not None and link.is_broken
+                loan.lost = must_close or (link is not None and link.is_broken)
                 loan._is_stale = isinstance(link, LentLink) and link.timed_out
                 with self._orm_watch():
                     await loan.close(self._is_committed)
@@ -460,6 +493,10 @@ class HandlerTransaction(LongTransaction):
     def was_ended(self) -> bool:
         """See `UnitOfWork.was_ended`."""
         return self._link is None or self._link.is_broken or self._error is not None
+
+
+def _use_sql(database: str) -> str:
+    return f"use `{database.replace('`', '``')}`"
 
 
 async def _refuse_transaction_control(*arguments: object) -> None:

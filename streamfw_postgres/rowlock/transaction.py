@@ -140,7 +140,7 @@ class LockedTransaction(PostgresUnit):
                 *self._ack_statements(),
             ]
             with self._holder.deadline():
-                await run_script(self.link, [*script, "commit"], self._prepared)
+                await run_script(self.link, [*script, self._with_reset("commit")], self._prepared)
         except DRIVER_ERRORS as error:
             broker_error = self._holder.time_limit_error() or translate_error(error, "ending a handler's transaction")
             # If the server has only refused a statement, the transaction stays open, so that the failure can be settled
@@ -165,6 +165,8 @@ class LockedTransaction(PostgresUnit):
         self._has_savepoint = False
         self._holder.has_handler = False
         forget_transaction(self.link)
+        if not is_ended(self.link):
+            self.link.needs_reset = True  # what a handler sets after its own rollback is committed at once
         await self._on_rolled_back()
 
     async def _roll_back_to_savepoint(self) -> None:

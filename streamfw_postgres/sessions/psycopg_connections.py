@@ -1,4 +1,4 @@
-"""Opens blocking psycopg connections to the broker's database, for the sessions of `def` handlers."""
+"""Opens psycopg connections to the broker's database, for handlers that take one, and for blocking sessions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from .login import KEEPALIVE_OPTIONS, Login
 from .settings import Session
 
 
-async def connect_psycopg_like(session: Session, url: str, timeout: float) -> psycopg.Connection:
+async def connect_psycopg_like(
+    session: Session, url: str, timeout: float, blocking: bool = True
+) -> psycopg.Connection | psycopg.AsyncConnection:
     """Open a psycopg connection like the asyncpg `session`, which has found the primary, the current password and any
     pooler. TLS is as in `url`.
     """
@@ -45,6 +47,8 @@ async def connect_psycopg_like(session: Session, url: str, timeout: float) -> ps
         **_transport_parameters(url),
     )
     prepare_threshold = None if session.pooled else 5  # 5 is psycopg's default. Behind a pooler, prepare no statements.
+    if not blocking:
+        return await psycopg.AsyncConnection.connect(conninfo, prepare_threshold=prepare_threshold)
     return await in_thread(lambda: psycopg.connect(conninfo, prepare_threshold=prepare_threshold))
 
 

@@ -42,6 +42,7 @@ __all__ = [
     "handler_connection_lost",
     "initialize_session",
     "own_settings",
+    "read_reset_sql",
     "read_time_limits",
     "statement_settings_sql",
 ]
@@ -78,6 +79,10 @@ select array(select pg_catalog.current_setting(n) from pg_catalog.unnest($1::tex
   array(select (select s.setting::int8 from pg_catalog.pg_settings s where s.name = n)
     from pg_catalog.unnest(array{list(_TIME_LIMITS)!r}) n)"""
 _READ_TIME_LIMITS: Final = f"select name, setting::int8 from pg_catalog.pg_settings where name in {_TIME_LIMITS!r}"
+# What `initialize_session` or a pooler of sessions has set. `pg_settings` does not list the role.
+_READ_SESSION_SETTINGS: Final = """
+select name, setting from pg_catalog.pg_settings where source = 'session'
+union all select 'role', role from pg_catalog.current_setting('role') role where role <> 'none'"""
 
 
 def own_settings(timeout: float) -> dict[str, str]:
@@ -122,6 +127,7 @@ class Session(asyncpg.Connection):
     prepared: set[str] | None = None
     watch: StatementWatch | None = None  # while a handler has it
     is_borrowed = False  # whether a handler has taken it from a `Pool` parameter
+    needs_reset = False  # from then on, until its pool has reset it
 
     async def execute(self, query: str, *args: Any, timeout: float | None = None) -> str:
         """See `asyncpg.Connection.execute`."""
@@ -154,10 +160,13 @@ class Session(asyncpg.Connection):
         """
         if LEAKS_CANCELLATIONS:
             await wait_for_cancellation(self)
+        query = str(args[0])
         if self.watch is not None:
-            self._check_statement(str(args[0]))
+            self._check_statement(query)
+        if "set_config('jit'" in query:  # asyncpg sends this when it looks up a type, and restores the setting itself
+            query = ""
         try:
-            with nullcontext() if self.watch is None else self.watch.statement():
+            with nullcontext() if self.watch is None else self.watch.statement(query):
                 return await super()._do_execute(*args, **options)  # type: ignore[misc]
         except AttributeError as error:
             if not self.is_closed():
@@ -276,6 +285,17 @@ async def initialize_session(connection: asyncpg.Connection, settings: Mapping[s
     optional = [CONNECTION_CHECK] + ([NO_TRANSACTION_TIMEOUT] if "enable_seqscan" in settings else [])
     required = [f"set {name} = '{value}'" for name, value in all_settings.items()]
     await connection.execute("; ".join([*map(_set_if_supported, optional), *required]))
+
+
+async def read_reset_sql(connection: asyncpg.Connection) -> str:
+    """Return a transaction that brings a session back to the settings and the role that this new one has.
+
+    ``reset all`` alone would keep a role, and remove what was set after the login. The statements have a commit of
+    their own, because the rollback of a transaction that follows in the same script would undo them.
+    """
+    rows = await connection.fetch(_READ_SESSION_SETTINGS)
+    calls = [f"pg_catalog.set_config('{name}', '{_escaped(value)}', false)" for name, value in rows]
+    return f"begin;reset session authorization;reset role;reset all;select {','.join(calls)};commit"
 
 
 async def begin_transaction(connection: Pooled, isolation: Isolation, settings: str = "") -> Transaction:

@@ -80,6 +80,7 @@ class StatementWatch:
     - `error`: the error of the last statement that has failed.
     - `on_own_commit`: set by the runtime if the handler's own ``BEGIN`` and ``COMMIT`` are to be left out. `cleaned`
       calls it when it has done so.
+    - `check_sql`: set by the store to see the text of each statement before it is sent. It may refuse the statement.
     - `driver_wait`: like `current_wait`, as the driver knows it. It includes the statements that are not reported here,
       such as those that a handler sends past its ORM.
     """
@@ -91,6 +92,7 @@ class StatementWatch:
     cancelled = False
     error: Exception | None = None
     on_own_commit: Callable[[], None] | None = None
+    check_sql: Callable[[str], None] | None = None
     driver_wait: Callable[[], object] | None = None
     _unwrap_driver: Callable[[], object] | None = None  # undoes `follow_driver`
 
@@ -179,9 +181,12 @@ class StatementWatch:
 
     def point(self) -> Callable[[], bool]:
         """Return a function that returns True until a rollback to a savepoint has undone this moment."""
-        use = self.uses  # the moment counts as a use of its own
+        return partial(self.stands, self.new_use())
+
+    def new_use(self) -> int:
+        """Count this moment as a use of its own, and return its number."""
         self.uses += 1
-        return partial(self.stands, use)
+        return self.uses - 1
 
     def stands(self, use: int) -> bool:
         """Return False if a rollback to a savepoint has undone the use with this number."""
@@ -191,9 +196,11 @@ class StatementWatch:
     def statement(self, sql: str = "") -> Generator[None]:
         """Wrap the execution of a statement or script.
 
-        `sql` is needed only to find savepoints, so it may be left out for a statement with parameters.
+        `sql` is needed only for `check_sql`, and to find savepoints.
         """
         self.use()
+        if sql and self.check_sql is not None:
+            self.check_sql(sql)
         started_at = time.monotonic()
         self.running += 1
         try:

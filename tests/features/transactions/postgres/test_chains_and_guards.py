@@ -20,7 +20,7 @@ from tests.brokers.postgres.postgres_kit import fetch, kit
 
 def before_its_commit(fence=()):
     queue = Mock(schema="streamfw", history=None, fence=lambda: fence)
-    pool = Mock(isolation="read_committed", has_waiters=lambda: False, mark_statements=lambda *_: [])
+    pool = Mock(isolation="read_committed", has_waiters=lambda: False, mark_statements=lambda *_: [], reset_sql={})
     unit = HandlerTransaction(Mock(), queue, pool, Mock(), [])
     unit.following = Mock(PostgresDelivery)
     unit.link = session(execute=None, fetch=None)
