@@ -85,9 +85,9 @@ def current_transaction(connection: object = None) -> object:
 def current_connection() -> Any:
     """Return the connection of the running handler's transaction, or None outside of a transactional handler.
 
-    It is the object that a parameter of the broker's type ``Transaction`` gets. So code without an ORM can write in the
-    transaction at any depth. Raises `BrokerRefused` in a task that has outlived its handler, and if the transaction is
-    not in a database.
+    It is the object that a parameter of the broker's type ``Transaction`` gets, or the handler's connection of psycopg.
+    So code without an ORM can write in the transaction at any depth. Raises `BrokerRefused` in a task that has outlived
+    its handler, and if the transaction is not in a database.
     """
     unit = current_unit()
     if unit is None:
@@ -102,6 +102,7 @@ def current_connection() -> Any:
         )
     if unit.loan is not None:
         unit.loan._hand_out(unit.connection)  # the ORM will not see the statements that are sent on it
+        return unit.loan._current_connection() or unit.connection
     return unit.connection
 
 

@@ -43,6 +43,7 @@ from streamfw.brokerkit.shared.source import SharedLogConnection
 from streamfw.contracts.logs import Removed
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store.transactions import CallerTransactions
+from streamfw.contracts.store.watch import ended_in_handler_error
 from streamfw.contracts.subscription import is_routed
 from streamfw.errors import LeaseLost, NeedsTestApp, PublishError, Rejected, SettleError, Unsupported
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
@@ -57,7 +58,7 @@ from ._caller_transactions import FakeCallerUnit, UncommittedPublishes
 from ._memory_log import JournalContent, MemoryJournal, MemoryLog
 from ._memory_rows import MemoryRows
 from ._routes import SubscriptionRoutes
-from ._savepoints import follow_savepoints
+from ._savepoints import begin_on_psycopg, follow_savepoints, has_failed_on_psycopg, is_psycopg_connection
 
 TransactionFactory = Callable[[], AbstractAsyncContextManager[object]]
 logger = logging.getLogger("streamfw")
@@ -293,6 +294,8 @@ class FakeConnection(MemoryConnection, SharedLogConnection, JournalStore):
         with suppress(_RollBack):
             async with self._fake_broker.transaction() as connection, AsyncExitStack() as listeners:
                 unit.connection = connection
+                if is_psycopg_connection(connection):
+                    unit.connection = await begin_on_psycopg(connection, unit.watch, listeners)
                 unit.savepoint = await follow_savepoints(connection, unit.watch, listeners)
                 try:
                     yield unit
@@ -361,9 +364,17 @@ class _ProvidedUnit(MemoryTransaction):
     deliveries: Sequence[Delivery] = ()
     should_commit = False
 
+    def _unit_of_session(self, using: object) -> UnitOfWork | None:
+        """Like `MemoryTransaction._unit_of_session`, and also for the handler's connection of psycopg."""
+        if using is self.connection and is_psycopg_connection(using):
+            return self
+        return super()._unit_of_session(using)
+
     async def finish(self, outcome: Outcome) -> None:
         self.end()
         for delivery in self.deliveries:
             if delivery.lost:
                 raise LeaseLost(delivery, "released when its source closed")
+        if isinstance(outcome, Ack) and has_failed_on_psycopg(self.connection):
+            raise ended_in_handler_error("`with connection.transaction():`")
         self.should_commit = isinstance(outcome, Ack)

@@ -3,7 +3,8 @@
 With `TestApp(transaction=..)`, the handler's SQL goes to the test's database, but its publishes go to a memory broker.
 If the handler rolls back to a savepoint, the memory broker must discard the publishes made since that savepoint. So
 this module reports savepoint statements to a `StatementWatch`, which keeps track of what a rollback has undone.
-SQLAlchemy, sqlite3, aiosqlite and asyncpg are supported.
+SQLAlchemy, sqlite3, aiosqlite, asyncpg and psycopg are supported. For psycopg, the handler gets a handle of the test's
+connection, which reports by itself, as in production.
 """
 
 from __future__ import annotations
@@ -27,8 +28,7 @@ async def follow_savepoints(
     Return a function that takes a savepoint with a given name, and returns an `Undo` that rolls back to it. Return None
     if `connection` is of no known library, such as a fake.
     """
-    # The packages of the class and its bases. `isinstance` is not used, because a mock may pass it.
-    libraries = {base.__module__.partition(".")[0] for base in type(connection).__mro__}
+    libraries = _libraries_of(connection)
     if "sqlalchemy" in libraries:
         from streamfw.orm.sqlalchemy_savepoints import follow_savepoints
 
@@ -41,7 +41,43 @@ async def follow_savepoints(
     if "asyncpg" in libraries and getattr(connection, "is_in_transaction", bool)():
         _follow_asyncpg(without_proxy(connection), watch, stack)  # a pool hands out proxies of its connections
         return partial(_take_savepoint, connection)
+    if is_psycopg_connection(connection):
+        return partial(_take_savepoint, connection)
     return None
+
+
+def _libraries_of(connection: object) -> set[str]:
+    """Return the packages of its class and of the bases. `isinstance` is not used, because a mock may pass it."""
+    return {base.__module__.partition(".")[0] for base in type(connection).__mro__}
+
+
+def is_psycopg_connection(connection: object) -> bool:
+    """Return whether it is a real connection of psycopg 3, blocking or async."""
+    return "psycopg" in _libraries_of(connection) and hasattr(connection, "pgconn")
+
+
+async def begin_on_psycopg(connection: Any, watch: StatementWatch, stack: AsyncExitStack) -> object:
+    """Return the handler's handle of the test's connection. It works until `stack` is closed.
+
+    The transaction begins now, or else the handler's ``transaction()`` would commit instead of being a savepoint.
+    """
+    from streamfw.orm.psycopg_handles import new_handle
+
+    if _psycopg_status(connection) == "IDLE":
+        await _call_and_await(connection.execute, "begin" if connection.autocommit else "select")
+    watch.is_open = lambda: _psycopg_status(connection) != "IDLE"
+    handle = new_handle(connection, watch)
+    stack.callback(handle.revoke)
+    return handle
+
+
+def has_failed_on_psycopg(connection: object) -> bool:
+    """Return whether it is a connection of psycopg whose transaction has ended or failed, and so cannot commit."""
+    return is_psycopg_connection(connection) and _psycopg_status(connection) != "INTRANS"
+
+
+def _psycopg_status(connection: Any) -> str:
+    return str(connection.info.transaction_status.name)
 
 
 def _follow_asyncpg(connection: Any, watch: StatementWatch, stack: AsyncExitStack) -> None:

@@ -204,10 +204,12 @@ def parameter_mistake(place: RunLocation, name: str, cls: type, category: str) -
         return _publisher_mistake(place, name, cls)
     if category in ("AsyncSession", "Session") and (category == "AsyncSession") != (place == "loop"):
         return f"parameter {name!r}: an `async def` handler takes an AsyncSession, and a `def` handler a Session"
+    if category in ("AsyncConnection", "Connection") and (category == "AsyncConnection") != (place == "loop"):
+        return f"parameter {name!r}: an `async def` handler takes an AsyncConnection, and a `def` handler a Connection"
     if category == "transaction" and place != "loop":
         return (
             f"parameter {name!r}: a transaction's connection belongs to the event loop; a handler that takes it is "
-            "`async def`, and a `def` handler takes a Session of SQLAlchemy"
+            "`async def`, and a `def` handler takes a Session of SQLAlchemy, or a Connection of psycopg"
         )
     if category == "injected" and place == "process":
         return (

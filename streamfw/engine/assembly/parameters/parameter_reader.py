@@ -306,7 +306,7 @@ class ParameterReader:
             return True
         # A session comes from the transaction, unless a provider can supply it: no transaction, `Depends`, and not
         # optional.
-        if session_in(hint) and (
+        if session_in(hint, parameter.default) and (
             self.transactional or dependency_in(hint, parameter.default) is None or may_be_none(hint)
         ):
             self._pass_transaction(name, value_type)

@@ -1,6 +1,7 @@
 """Recognises the annotations that ask for a handler's transaction, also called its unit of work.
 
-They are sessions of SQLAlchemy, which is not imported for this, and types with the marker `UnitConnection`.
+They are sessions, and types with the marker `UnitConnection`. A *session* is what a lender passes to a handler: a
+session of SQLAlchemy, or a connection of psycopg. Neither library is imported for this.
 
 The build needs to know that before it compiles a handler, to choose the kind of its transaction. A marker is what
 stands beside the type in ``Annotated``. A provider is a function in ``Depends(..)``. A switch is a subscriber with one
@@ -9,11 +10,12 @@ handler, or case, per message type.
 
 from __future__ import annotations
 
+import inspect
 import types
 import typing
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, get_args, get_origin
+from typing import Annotated, Final, get_args, get_origin
 
 from streamfw.util.functions import annotated_function_of
 from streamfw.util.signatures import hints_of, signature_of
@@ -21,6 +23,8 @@ from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.parameters import UnitConnection
 
 from .providers import Provider, dependency_in
+
+_SESSION_BASES: Final = {"sqlalchemy": ("AsyncSession", "Session"), "psycopg": ("AsyncConnection", "Connection")}
 
 
 def class_of(hint: object) -> type | None:
@@ -39,24 +43,33 @@ def _without_optional(hint: object) -> object:
 
 
 def session_base(cls: type | None) -> str | None:
-    """Return the name ``"AsyncSession"`` or ``"Session"`` if `cls` is that class of SQLAlchemy or a subclass, and else
-    None.
-    """
-    names = (base.__name__ for base in (cls or object).__mro__ if base.__module__.startswith("sqlalchemy."))
-    return next((name for name in names if name in ("AsyncSession", "Session")), None)
+    """Return the name of the class in `_SESSION_BASES` that `cls` is or derives from, or None."""
+    for base in (cls or object).__mro__:
+        if base.__name__ in _SESSION_BASES.get(base.__module__.partition(".")[0], ()):
+            return base.__name__
+    return None
 
 
-def session_in(hint: object) -> type | None:
+def is_psycopg(cls: type | None) -> bool:
+    """Return whether `cls` is a connection of psycopg."""
+    return session_base(cls) in _SESSION_BASES["psycopg"]
+
+
+def session_in(hint: object, default: object = None) -> type | None:
     """Return the class of the session that an annotation asks the transaction for, or None.
 
-    A session with another marker, such as `State`, does not come from the transaction.
+    A session with another marker, such as `State`, does not come from the transaction. Neither does a connection of
+    psycopg with a `default`, such as ``Depends(..)``, which may lead to another database.
     """
     hint = _without_optional(hint)
     if get_origin(hint) is Annotated:
         hint, *markers = get_args(hint)
         if not any(map(_is_unit_marker, markers)):
             return None
-    return cls if session_base(cls := class_of(hint)) else None
+    cls = class_of(hint)
+    if is_psycopg(cls) and default is not None and default is not inspect.Parameter.empty:
+        return None
+    return cls if session_base(cls) else None
 
 
 def sessions_of(declaration: Declaration) -> list[type]:
@@ -64,9 +77,8 @@ def sessions_of(declaration: Declaration) -> list[type]:
 
     The cases of a switch share a transaction, so each of them gets the classes of all.
     """
-    return [
-        cls for handler in declaration.per_handler() for hint in _parameter_hints(handler) if (cls := session_in(hint))
-    ]
+    parameters = [parameter for handler in declaration.per_handler() for parameter in _parameters(handler)]
+    return [cls for hint, default in parameters if (cls := session_in(hint, default))]
 
 
 def needs_transaction(declaration: Declaration) -> bool:
@@ -85,24 +97,25 @@ def _is_unit_marker(marker: object) -> bool:
     return marker is UnitConnection or isinstance(marker, UnitConnection)
 
 
-def _parameter_hints(declaration: Declaration) -> list[object]:
-    """Return the annotations of the parameters of a handler and of its providers."""
+def _parameters(declaration: Declaration) -> list[tuple[object, object]]:
+    """Return the annotation and the default of each parameter of a handler and of its providers."""
     # The keywords that a `partial` fills.
-    skipped = ("return", *(declaration.handler.keywords if isinstance(declaration.handler, partial) else ()))
-    all_hints: list[object] = []
+    skipped = declaration.handler.keywords if isinstance(declaration.handler, partial) else ()
+    found: list[tuple[object, object]] = []
     with suppress(Exception):  # `ParameterReader` reports annotations that cannot be evaluated.
         hints = hints_of(annotated_function_of(declaration.handler))
-        all_hints += [hint for name, hint in hints.items() if name not in skipped]
-        # (annotation, default) of each parameter. For an entry of `dependencies`, the marker stands for both.
         uses = [
             (hints.get(name), parameter.default)
             for name, parameter in signature_of(declaration.handler).parameters.items()
+            if name not in skipped
         ]
+        found += uses
+        # For an entry of `dependencies`, the marker is both annotation and default.
         for hint, default in (*uses, *((dependency, dependency) for dependency in declaration.dependencies or ())):
-            if not session_in(hint) and (marker := dependency_in(hint, default)) is not None:
-                all_hints += [
-                    provider_hint
+            if not session_in(hint, default) and (marker := dependency_in(hint, default)) is not None:
+                found += [
+                    (provider_hint, parameter.default)
                     for provider in Provider(marker, hint).walk()
-                    for _, provider_hint in provider.parameters
+                    for parameter, provider_hint in provider.parameters
                 ]
-    return all_hints
+    return found

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, cast
 
 from streamfw.broker import Broker, Connection, Delivery, Source
 from streamfw.component import Component, UsingSubscriber
@@ -20,7 +20,12 @@ from streamfw.contracts.store.simulated import SimulatedDatabase, has_test_trans
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import Transactions, UnitOfWork
 from streamfw.engine.assembly.compiled import Compiled
-from streamfw.engine.assembly.parameters.transaction_hints import needs_transaction, session_base, sessions_of
+from streamfw.engine.assembly.parameters.transaction_hints import (
+    is_psycopg,
+    needs_transaction,
+    session_base,
+    sessions_of,
+)
 from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.engine.runtime.pump_plan import CommitSharing
@@ -55,7 +60,9 @@ class TransactionSetup:
     ) -> None:
         self._brokers = brokers
         self._connection = connection
-        self._app_orms = [component for component in components if isinstance(component, Orm)]
+        orms = [component for component in components if isinstance(component, Orm)]
+        self._app_orms = [orm for orm in orms if orm._lends]
+        self._delay_listeners = {orm.store: orm._delay_listeners for orm in orms if not orm._lends}
         self.orms = list(self._app_orms)
         if any(broker.offers(SqlStore) for broker in brokers.values()):
             warn_of_unsupported_orms()
@@ -89,10 +96,16 @@ class TransactionSetup:
                 return orm
         if session_class is None and Orm.implicit is not None:  # set by the Django integration
             self.orms.append(Orm.implicit())
+        elif is_psycopg(session_class) and store.offers(SqlStore):
+            blocking = session_base(session_class) == "Connection"
+            if (lender := SqlStore.of(store.new_connection()).psycopg_lender(name, blocking)) is None:
+                return None
+            self.orms.append(cast(Orm, lender))
         elif session_class is not None and store.offers(SqlStore):
             from streamfw.orm.sqlalchemy import BrokerSessions
 
-            self.orms.append(BrokerSessions(session_class, name, SqlStore.of(store.new_connection())))
+            delay = self._delay_listeners.get(name, self._delay_listeners.get(None))
+            self.orms.append(BrokerSessions(session_class, name, SqlStore.of(store.new_connection()), delay))
         else:
             return None
         return self.orms[-1]
@@ -130,9 +143,15 @@ class TransactionSetup:
         elif run_location_of(declaration.handler, declaration.run_in) == "thread" and not uses_orm:
             yield (
                 "transactional=True needs an `async def` handler, or an ORM: one that runs in a thread takes a Session "
-                "of SQLAlchemy, or uses Django with 'streamfw.integrations.django' in INSTALLED_APPS. For "
-                "sessions of its own, pass Sessions(sessionmaker(engine), join=True)"
+                "of SQLAlchemy or a Connection of psycopg, or uses Django with 'streamfw.integrations.django' in "
+                "INSTALLED_APPS. For sessions of its own, pass Sessions(sessionmaker(engine), join=True)"
             )
+        elif len({is_psycopg(cls) for cls in sessions}) > 1:
+            yield "a transaction has one connection: take either a session of SQLAlchemy or a connection of psycopg"
+        elif sessions and is_psycopg(sessions[0]) and orm is None and store.offers(SqlStore):
+            yield f"a connection of psycopg needs a transaction in Postgres: in {name!r}, take a Transaction or session"
+        elif sessions and is_psycopg(sessions[0]) and orm is None and not has_test_transaction(store):
+            yield NeedsTestApp(f"memory has no database for its connection of psycopg: pass {_TEST_ADVICE}")
         elif sessions and orm is None and not has_test_transaction(store):
             yield NeedsTestApp(
                 f"memory has no database for its session: pass App(components=[Sessions(maker)]), {_TEST_ADVICE}"
@@ -229,7 +248,12 @@ def _takes_anything(cls: type) -> bool:
 def _type_mistakes(name: str, cls: type, store: Broker, orm: Orm | None) -> Iterator[str]:
     """Yield why the transaction of `store` cannot be passed to a parameter of this type."""
     is_log_transaction = store.capabilities.settlement == "positional" and not store.offers(Transactions)  # as on Kafka
-    if session_base(cls):
+    if is_psycopg(cls):
+        if cls.__module__ != "psycopg":
+            yield f"parameter {name!r} cannot be a subclass: take psycopg.{session_base(cls)}"
+    elif orm is not None and is_psycopg(orm.session):
+        yield f"parameter {name!r}: the transaction runs on the handler's connection of psycopg, so use that"
+    elif session_base(cls):
         if orm is not None and not issubclass(orm.session or object, cls):
             yield f"parameter {name!r} takes {cls.__name__}: give the sessionmaker class_={cls.__name__}"
     elif store.offers(SqlStore) and not SqlStore.of(store.new_connection()).supplies(cls):

@@ -4,7 +4,6 @@ import sqlite3
 
 import asyncmy
 import asyncpg
-import psycopg
 import pytest
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
@@ -18,7 +17,7 @@ TAKE = "for the message's transaction, write `sql: Transaction`, with Transactio
     ("kind", "transactional", "advice"),
     [
         (asyncpg.Connection, True, f"{TAKE} streamfw_postgres"),
-        (psycopg.AsyncConnection | None, True, f"{TAKE} streamfw_postgres"),
+        (asyncpg.Connection | None, True, f"{TAKE} streamfw_postgres"),
         (sqlite3.Connection, True, f"{TAKE} streamfw_sqlite"),
         (asyncmy.Connection, True, f"{TAKE} streamfw_mysql"),
         (AsyncConnection, True, f"{TAKE} your broker's package"),

@@ -1,0 +1,66 @@
+"""A shop on async psycopg. Each order has a habit of code that was written for a connection of its own."""
+
+import contextlib
+from typing import Annotated
+
+import psycopg
+from psycopg.rows import dict_row
+
+from streamfw import App, Publisher, current_connection, subscriber
+
+kept: list[psycopg.AsyncConnection] = []
+
+
+async def store(entry: str) -> None:
+    await current_connection().execute("insert into entry values (%s)", [entry])
+
+
+@subscriber("orders", transactional=True, attempts=1, workers=1)
+async def sell(habit: str, conn: psycopg.AsyncConnection, receipts: Annotated[Publisher[str], "receipts"]) -> None:
+    assert current_connection() is conn
+    assert await (await conn.execute("select 1")).fetchone() == (1,)
+    await store(habit)
+    await receipts.publish(habit, using=conn)
+    match habit:
+        case "commit":
+            await conn.commit()
+            await conn.close()
+        case "commit and fail":
+            async with conn:
+                await conn.execute("commit")
+            raise ValueError("out of stock")
+        case "hidden commit":
+            with contextlib.suppress(psycopg.Error):
+                await psycopg.AsyncClientCursor(conn).execute("commit")
+        case "rollback":
+            await conn.rollback()
+        case "close":
+            await conn.close()
+        case "caught error":
+            with contextlib.suppress(psycopg.Error):
+                await conn.execute("select 1 / 0")
+        case "savepoints":
+            with contextlib.suppress(psycopg.Error):
+                async with conn.transaction():
+                    await store("undone")
+                    await receipts.publish("undone")
+                    await conn.execute("select 1 / 0")
+            async with conn.transaction(force_rollback=True):
+                await receipts.publish("undone", using=conn)
+            async with conn.transaction():
+                await store("kept")
+        case "settings":
+            conn.row_factory = dict_row
+            await conn.execute(t"set search_path = {'nowhere':i}")
+            kept.append(conn)
+        case "earlier connection":
+            await kept[0].execute("select")
+
+
+@subscriber("receipts", transactional=True)
+async def confirm(habit: str, conn: psycopg.AsyncConnection) -> None:
+    async with conn.cursor().copy("copy entry from stdin") as copy:
+        await copy.write_row([f"receipt: {habit}"])
+
+
+app = App(sell, confirm, name="shop")
