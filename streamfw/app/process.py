@@ -38,6 +38,7 @@ from streamfw.errors import BrokerError, ConfigError, StreamError
 from streamfw.observe.http.reports import ServedApp
 from streamfw.util import handler_process
 
+from .default_executor import DefaultExecutor
 from .exit_deadline import ExitDeadline
 from .handler_exits import contain_handler_exits
 from .restart import ProcessRestart
@@ -164,6 +165,7 @@ def _run_in_new_loop(main: Coroutine[Any, Any, int], uvloop: bool) -> int:
             pass
     with asyncio.Runner(loop_factory=factory) as runner:
         runner.get_loop().set_exception_handler(_log_loop_exception)
+        runner.get_loop().set_default_executor(DefaultExecutor())
         contain_handler_exits(runner.get_loop())
         return runner.run(main)
 

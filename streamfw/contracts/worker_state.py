@@ -15,9 +15,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context, ContextVar
+from types import CoroutineType
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias
 
 from streamfw.message import MessageBatch
@@ -67,6 +70,7 @@ StopReason: TypeAlias = Literal["cancelled", "spoiled", "timeout", "stubborn", "
 - ``"drain"``: the app stops, or another process gets the message's key.
 """
 _NO_OPTIONS: Final[CallOptions] = {}
+_MIN_PRUNED: Final = 100  # coroutines of one call
 
 
 class StartChecksView(Protocol):
@@ -97,6 +101,9 @@ class WorkerPoolView(Protocol):
     def reserve(self, slot: WorkerState) -> Delivery | None:
         """Take the next message of a worker that is about to finish one."""
 
+    def count_deadlock(self) -> None:
+        """Count a transaction of the handler that has met a deadlock."""
+
     def reschedule_timeouts(self) -> None:
         """Compute the time of the next timeout again, because a running call has been given a timeout of its own."""
 
@@ -120,6 +127,10 @@ class OpenRequest(NamedTuple):
     name: str
 
 
+MadeCoroutine: TypeAlias = "tuple[CoroutineType[object, object, object], str, int]"
+"""A coroutine, with the file and the line of the call that has made it."""
+
+
 class WorkerState:
     """The visible state of one worker. Others read its fields, and only its own methods change them.
 
@@ -132,6 +143,8 @@ class WorkerState:
     """
 
     task: WorkerTask
+    _prune_at = _MIN_PRUNED  # the length at which `coroutines` is pruned
+    _pruning: Final = threading.Lock()  # shared by all workers, because pruning is rare
 
     def __init__(self, pool: WorkerPoolView, clock: Callable[[], float], subscriber: str = "") -> None:
         self.pool = pool
@@ -151,6 +164,9 @@ class WorkerState:
         self.in_thread = False  # whether the handler runs in a thread now
         self.thread = 0  # the identifier of that thread
         self.abandoned_thread: AbandonedThread | None = None  # set once the worker no longer waits for that thread
+        # The work that the call may leave unfinished; see `unfinished_work`:
+        self.coroutines: list[MadeCoroutine] = []  # its publishes, which it must await
+        self.cancelled_threads: list[Future[object]] = []  # its calls in the default executor that nobody awaits now
         self._call_number = 0  # see `CALL_NUMBER`
         # How many more calls set `CALL_NUMBER` at their start: 1 before the first call, then 0, and infinity once
         # another task or thread has called `own_messages`.
@@ -212,6 +228,9 @@ class WorkerState:
         self._case = None
         self.options = _NO_OPTIONS
         self.deadline = 0.0
+        if self.coroutines or self.cancelled_threads:
+            self.coroutines = []
+            self.cancelled_threads = []
         if self._has_shared_number:
             self._unshare_call_number()
 
@@ -241,6 +260,23 @@ class WorkerState:
         """Return the name that `record_case` got, if that was for `message`. Thread-safe."""
         chosen_for, name = self._case or (None, None)
         return name if chosen_for is message else None
+
+    def record_coroutine(self, coroutine: MadeCoroutine) -> None:
+        """Record a coroutine that must be awaited, if the calling code works for the current call. Thread-safe."""
+        if not self.own_messages():
+            return
+        # A loop of publishes must not fill the memory, so forget those that have ended, whenever the list has doubled.
+        if len(self.coroutines) >= self._prune_at:
+            with self._pruning:
+                count = len(self.coroutines)  # Another thread may append meanwhile.
+                self.coroutines[:count] = [older for older in self.coroutines[:count] if older[0].cr_frame]
+                self._prune_at = max(_MIN_PRUNED, 2 * len(self.coroutines))
+        self.coroutines.append(coroutine)
+
+    def record_cancelled_thread(self, thread: Future[object]) -> None:
+        """Record a thread that goes on although the wait for it was cancelled, if the current call is cancelled."""
+        if self.stop_reasons and self.message is not None:
+            self.cancelled_threads.append(thread)
 
     # -- reasons to stop
 
@@ -409,9 +445,13 @@ class WorkerState:
         self.thread = thread
         self.start_clock(in_thread=True)
 
+    def record_wait_for_thread(self) -> None:
+        """Record that the cancelled call waits for one of its `cancelled_threads`, until `record_thread_end`."""
+        self.in_thread = True
+
     def present_line(self) -> str:
         """Return ``file:line`` at which the running handler is, or an empty text. Thread-safe."""
-        return present_line(self.task, self.thread if self.in_thread else None) or ""
+        return present_line(self.task, self.thread if self.in_thread and self.thread else None) or ""
 
     def record_thread_end(self) -> None:
         """Record that the handler's thread has ended. Called from that thread."""

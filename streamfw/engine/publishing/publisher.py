@@ -19,6 +19,7 @@ from streamfw.util.conversions import name_text
 from streamfw.util.functions import name_of
 from streamfw.vocabulary.handler_queue import HandlerQueue
 from streamfw.vocabulary.handler_types import AnyHandler, BatchHandlerOf, HandlerOf, RawHandler
+from streamfw.vocabulary.missing_awaits import must_be_awaited
 from streamfw.vocabulary.publish_options import PublishOptions
 from streamfw.vocabulary.queue_table import QueueTable
 
@@ -145,6 +146,7 @@ class Publisher[T]:
         """Return whether a publish on the caller's own connection needs an event loop. Raises `NotRunning`."""
         return self._bound_path({"using": using}).needs_loop(using)
 
+    @must_be_awaited
     async def publish(self, payload: T, **options: Unpack[PublishOptions]) -> str:
         """Publish `payload`. Return its message id when the broker has accepted it.
 
@@ -153,6 +155,7 @@ class Publisher[T]:
         """
         return await self._bound_path(options).publish(self.name, payload, self.allow_unroutable, **options)
 
+    @must_be_awaited
     async def publish_many(
         self,
         payloads: Iterable[T],
@@ -173,6 +176,7 @@ class Publisher[T]:
         """
         return await self._bound_path(options).publish_many(self.name, payloads, key_of, options, self.allow_unroutable)
 
+    @must_be_awaited
     async def publish_unique(
         self,
         payload: T,

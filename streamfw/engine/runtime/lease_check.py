@@ -28,6 +28,8 @@ from streamfw.errors.fatal_errors import ends_app
 from streamfw.outcome import NotYet
 from streamfw.vocabulary.middleware import Call
 
+from .unfinished_work import finish_work
+
 _LOOP_TIMEOUT: Final = 1.0  # seconds that a thread waits for the event loop to check the claims
 
 
@@ -115,7 +117,10 @@ def with_lease_check_in_thread(handler: Callable[..., object]) -> Callable[..., 
 
 
 def catch_refusals(call: Call) -> Call:
-    """Wrap `call`, which is a handler with its middleware, so that it returns `NotYet` if the check has failed."""
+    """Wrap `call`, which is a handler with its middleware, so that it returns `NotYet` if the check has failed.
+
+    The wrapper also finishes the work that the call has left; see `unfinished_work`.
+    """
 
     async def call_unless_refused(message: object) -> object:
         worker = CURRENT_WORKER.get(None)
@@ -125,6 +130,8 @@ def catch_refusals(call: Call) -> Call:
         try:
             result = await call(message)
         except BaseException as error:
+            if worker.coroutines or worker.cancelled_threads:
+                await finish_work(worker, error)
             # After a refusal, any error becomes `NotYet`, except a cancellation and an error that ends the app.
             if (
                 worker.phase != "refused"
@@ -135,6 +142,8 @@ def catch_refusals(call: Call) -> Call:
             return NotYet(0.0)
         finally:
             worker.mark_handling()  # A refused call keeps the phase "refused".
+        if worker.coroutines or worker.cancelled_threads:
+            await finish_work(worker, result)
         return NotYet(0.0) if worker.phase == "refused" else result
 
     return call_unless_refused

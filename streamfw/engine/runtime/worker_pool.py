@@ -47,18 +47,19 @@ from .handler_timeouts import HandlerTimeouts
 from .key_lanes import LaneUse
 from .message_expiry import Expiry
 from .message_snapshots import MessageSnapshot, MessageSnapshots
-from .pump_plan import PumpPlan
+from .pump_plan import PumpCounters, PumpPlan
 from .ready_queue import ReadyQueue
 from .settler import Settler
 from .start_checks import StartChecks
 from .time_slices import TimeSlices
+from .unfinished_work import finish_work
 from .worker_context import baseline_context, context_if_unchanged, in_own_context
 
 __all__ = ["PoolCallbacks", "WorkerPool", "WorkerState"]
 
 
 class PoolCallbacks(msgspec.Struct, frozen=True):
-    """The functions of a pump that its workers call.
+    """The functions of a pump that its workers call, and its `counters`.
 
     - `dispatch`: carries out any outcome but `ACK`; see `OutcomeDispatcher.dispatch`.
     - `forget_lost`: a delivery was lost before its handler started.
@@ -74,6 +75,7 @@ class PoolCallbacks(msgspec.Struct, frozen=True):
     fail: Callable[[BaseException], None]
     warn: Callable[[str], None]
     is_loop_closing: Callable[[], bool]
+    counters: PumpCounters
 
 
 class WorkerPool:
@@ -178,6 +180,8 @@ class WorkerPool:
                     result = await self.call(message)
                 except BaseException as error:
                     result = self.result_of_error(worker, error)
+                if worker.coroutines or worker.cancelled_threads:
+                    result = await self._finish_work(worker, result)
                 outcome = ACK if result is None else self._decide(worker, message, snapshot, result)
                 self._settle_one(worker, message, outcome)
                 worker.finish_call()
@@ -251,6 +255,14 @@ class WorkerPool:
             return RELEASE  # a library turned our cancellation into its own error
         return self._child_crashes.result_of(worker, error)
 
+    async def _finish_work(self, worker: WorkerState, result: object) -> object:
+        """Finish the work that a call has left, and return its result, or else the error of a dropped publish."""
+        try:
+            await finish_work(worker, result)
+        except TypeError as error:
+            return error
+        return result
+
     def _decide(self, worker: WorkerState, message: Delivery, snapshot: MessageSnapshot, result: object) -> Outcome:
         """Return the outcome for the result of a call. Unless it is a success, restore the message's content."""
         outcome = self.policy.outcome(message, result, worker.options)
@@ -301,6 +313,10 @@ class WorkerPool:
         context = self._context.copy()
         context.run(CURRENT_WORKER.set, worker)
         context.run(self.checks.check_claims)
+
+    def count_deadlock(self) -> None:
+        """See `WorkerPoolView.count_deadlock`."""
+        self._callbacks.counters.deadlocks += 1
 
     def reschedule_timeouts(self) -> None:
         """Set the timer of the timeouts again, because a running call has chosen its own timeout."""

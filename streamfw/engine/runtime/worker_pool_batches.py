@@ -328,6 +328,8 @@ class BatchWorkerPool(WorkerPool):
             result = await self.call(batch)
         except BaseException as error:
             result = self.result_of_error(worker, error)
+        if worker.coroutines or worker.cancelled_threads:
+            result = await self._finish_work(worker, result)
         # If the worker's coroutine is being closed, it no longer runs in its own context, and the reset would fail.
         if not worker.stop_reasons:
             BATCH_CALL.reset(token)
