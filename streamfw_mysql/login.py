@@ -11,6 +11,7 @@ import asyncio
 import logging
 import re
 import ssl
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ from streamfw.brokerkit.failover import ConnectionState, ServerWatch
 from streamfw.brokerkit.secrets import SecretUnavailable, current_tls
 from streamfw.contracts.store.sql import in_thread
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.orm.databases import Identity, record_identity
 
 from .asyncmy_compat import connection_type
 from .errors import DRIVER_ERRORS, Lost, translate_error
@@ -41,6 +43,11 @@ _CHARSET_VARIABLES: Final = """character_set_client = utf8mb4, character_set_res
 # Returns the server's uptime between two readings of its clock, all in whole seconds. No statement that every server
 # allows returns its start time.
 _READ_UPTIME: Final = "select unix_timestamp(); show global status like 'Uptime'; select unix_timestamp()"
+# A restored copy may have any one of these values too. Each comment is executed only by servers that have its variable.
+_IDENTITY_QUERY: Final = (
+    "select concat_ws(' ', hex(database()), @@hostname, @@port, @@server_id, hex(@@datadir) "
+    "/*!80000 , @@server_uuid */ /*M!110403 , @@server_uid */)"
+)
 # The first script of each connection. `Login._open` appends the pool's own variables to the unfinished ``set session``
 # at its end. Only MariaDB executes ``/*M! .. */``: without that setting, it would turn a long list of ids into a join,
 # which may scan the table.
@@ -131,6 +138,8 @@ class Login:
             await self._set_isolation(link, doing, for_handlers)
             await self._take_token(link, doing)
             await self._read_start_time(link, doing)
+            if for_handlers:
+                await self._record_identity(link, doing)
         except BaseException:
             link.abort()
             raise
@@ -161,6 +170,14 @@ class Login:
         uptime = int(status.rows[0][1])
         if before.rows[0][0] - uptime > self._started_by:
             self._started_by = after.rows[0][0] - uptime
+
+    async def _record_identity(self, link: Link, doing: str) -> None:
+        """Record who the database is, so that a handler's write to it through another address can be refused."""
+        with suppress(BrokerRefused):  # A proxy may lack one of the variables.
+            (result,) = await link.run(_IDENTITY_QUERY, doing, self._settings.connect_timeout)
+            answer = result.rows[0][0]
+            text = answer.decode() if isinstance(answer, bytes) else answer
+            record_identity(self._settings.address, Identity("mysql", _IDENTITY_QUERY, text))
 
     async def _take_token(self, link: Link, doing: str) -> None:
         """Take the named lock by which `reaper` finds this session, and record whether the server allows that."""

@@ -35,6 +35,7 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import read_in_this_thread, with_thread_connection
 from streamfw.errors import BrokerClosed, BrokerError, NotRunning, PublishError
 from streamfw.jobs import Jobs
+from streamfw.orm.base import watch_orms
 from streamfw.orm.current import HandlerTransaction
 from streamfw.orm.escapes import expose_caller_stack
 from streamfw.util import handler_process
@@ -121,7 +122,7 @@ class SyncApp:
         self._stop: Callable[[], object] | None = None  # stops the app's thread, if this object has started it
         self._starter_pid = 0  # the process that has started the thread
         self._is_thread_alive = False
-        app._watch_orms_early()
+        watch_orms()  # The program may have imported an ORM since it created the app.
 
     @property
     def jobs(self) -> SyncJobs:

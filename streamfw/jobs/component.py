@@ -19,12 +19,12 @@ from streamfw.contracts.store.jobs import OPEN, JobStore
 from streamfw.errors import NotRunning
 from streamfw.errors.option_errors import describe_unknown_broker, near
 from streamfw.errors.publishes import WHILE_RUNNING
-from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.unit_of_work.callers import transaction_optional
 from streamfw.unit_of_work.store_name import APP_STORE, SET_STORE_HINT, resolve_store_name
 from streamfw.util.conversions import enum_value, id_text, name_text
 from streamfw.util.sync_bridge import await_in_loop
 from streamfw.vocabulary.handler_types import AnyHandler, BatchHandlerOf, HandlerOf, KeyOf, Payload, RawHandler
+from streamfw.vocabulary.missing_awaits import must_be_awaited
 from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions
 
@@ -230,6 +230,7 @@ class Jobs(Component):
             lambda keeper: keeper.ledger._next_change(id_text(id), last, timeout, elapsed), waits=True, loop=loop
         )
 
+    @must_be_awaited
     async def cancel(self, id: str | int | UUID, *, using: object = None) -> bool:
         """Cancel a job, or a set with all its members. Return False if it had already ended.
 
@@ -237,18 +238,10 @@ class Jobs(Component):
         retried. It has ten seconds to clean up. After the members of a set have ended, its final message is cancelled.
 
         `using`: your transaction, as in `App.publish`. The cancellation then takes effect when that transaction
-        commits, and a rollback undoes it.
+        commits, and a rollback undoes it. In a transactional handler, it joins the handler's transaction by itself,
+        except if the handler cancels its own job or set.
         """
-
-        async def cancel(keeper: JobMonitor) -> bool:
-            # A handler may cancel at once, as when a member gives up its set. Repeating that changes nothing.
-            if using is not None or CURRENT_UNIT.get(None) is None:
-                keeper.sender.paths[keeper.sender.store].note_write("a call of jobs.cancel", using)
-            if using is None:
-                return await keeper.cancel(id_text(id))
-            return await keeper.ledger_of(using, writes=True).cancel(id_text(id))
-
-        return await self._with_keeper(cancel, using)
+        return await self._with_keeper(lambda keeper: keeper.cancel_for_caller(id_text(id), using), using)
 
     @overload
     async def publish_all[T](
@@ -287,6 +280,7 @@ class Jobs(Component):
         key_of: KeyOf[T] | None = None,
         **options: Unpack[PublishOptions],
     ) -> str: ...
+    @must_be_awaited
     async def publish_all(
         self,
         name: str | AnyHandler,

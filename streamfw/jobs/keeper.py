@@ -32,10 +32,12 @@ from streamfw.component import Component, RunningApp
 from streamfw.contracts.optional import Contract
 from streamfw.contracts.store.jobs import OPEN, JobState, JobStore
 from streamfw.contracts.supervisor import DONE, StepResult, supervisor_of
-from streamfw.contracts.worker_state import CANCELLED_BY_JOB, WorkerState
+from streamfw.contracts.worker_state import CANCELLED_BY_JOB, CURRENT_WORKER, WorkerState
 from streamfw.errors import BrokerError, PublishError
 from streamfw.errors.trouble import Trouble
-from streamfw.unit_of_work import add_step
+from streamfw.orm.current import current_transaction
+from streamfw.orm.escapes import is_handler_running
+from streamfw.unit_of_work import CURRENT_UNIT, add_step
 
 from .clock import StoreClock
 from .history import Details, Run, encode_history, was_lost
@@ -209,30 +211,45 @@ class JobMonitor(Component):
             )
         return self.ledger
 
-    async def cancel(self, id: str) -> bool:
-        """Cancel a job or a set, as `Jobs.cancel` describes.
+    async def cancel_for_caller(self, id: str, using: object) -> bool:
+        """Cancel a job or a set in the transaction of `using`, in that of the calling handler, or else at once."""
+        unit = CURRENT_UNIT.get(None)
+        if using is None and unit is not None and is_handler_running(unit):
+            # A cancelled job commits nothing, so its transaction would undo the cancellation.
+            if _is_own_job_or_set(id):
+                return await self.cancel(id)
+            if unit.belongs_to(self.sender.connection):
+                await unit.join()
+                was_open = await self.ledger_of(current_transaction(), writes=True).cancel(id)
+                if was_open:
+                    await add_step(partial(self._follow_cancellation, id))
+                return was_open
 
-        Then, without waiting for a tick, cancel its handlers in this process, and send the final message of a set that
-        is now complete.
-        """
+        self.sender.paths[self.sender.store].note_write("a call of jobs.cancel", using)
+        if using is None:
+            return await self.cancel(id)
+        return await self.ledger_of(using, writes=True).cancel(id)
+
+    async def cancel(self, id: str) -> bool:
+        """Cancel a job or a set at once, as `Jobs.cancel` describes."""
         if not await self.ledger.cancel(id):
             return False
-
-        async def follow_up() -> None:
-            with suppress(BrokerError):  # the next tick and the next sweep do the same
-                await self._check_cancellations()
-                for record in jobs_and_sets(await self.ledger.records.read([key_of(id)])).values():
-                    await self.check_sets([record.key if isinstance(record, SetRecord) else record.tag])
 
         # On SQLite, the cancellation was part of the handler's transaction, so a rollback has undone it.
         async def cancel_again() -> None:
             await self.ledger.cancel(id)
-            await follow_up()
+            await self._follow_cancellation(id)
 
-        # Inside a handler's transaction, run `follow_up` after the commit, or `cancel_again` after a rollback. Outside
-        # of one, run `follow_up` now.
-        await add_step(follow_up, otherwise=cancel_again)
+        # Inside a handler's transaction, a step runs after the commit or the rollback. Outside of one, it runs now.
+        await add_step(partial(self._follow_cancellation, id), otherwise=cancel_again)
         return True
+
+    async def _follow_cancellation(self, id: str) -> None:
+        """Cancel a job's handlers in this process, and send the final message of a set that is now complete."""
+        with suppress(BrokerError):  # the next tick and the next sweep do the same
+            await self._check_cancellations()
+            for record in jobs_and_sets(await self.ledger.records.read([key_of(id)])).values():
+                await self.check_sets([record.key if isinstance(record, SetRecord) else record.tag])
 
     # -- writing
 
@@ -403,3 +420,9 @@ def _is_running(attempt: Attempt) -> bool:
     """Return whether a handler runs, and does not wait for a thread, a process or its transaction."""
     # The worker's clock is stopped during such a wait, and `started_at` is then infinite.
     return attempt.returned is None and attempt.slot.started_at < math.inf
+
+
+def _is_own_job_or_set(id: str) -> bool:
+    """Return whether the calling handler works on this job, or on a member or the final message of this set."""
+    worker = CURRENT_WORKER.get(None)
+    return worker is not None and any(id in (own_id, own_id.rpartition(".")[0]) for own_id in worker.message_ids)

@@ -1,17 +1,21 @@
-"""Tells whether two connections lead to the same database, without asking a server.
+"""Tells whether two connections lead to the same database.
 
 A database is described by a set of *keys*: its engine or Django alias, its file, and each of its servers with port and
 name. Two databases are the same if they share a key. What a configuration leaves open gives no key, because a write is
 refused only if it surely goes to the handler's database.
+
+Two addresses may lead to one database, as through a pooler. So each back end records the `Identity` of its database
+when it connects, and `has_identity_of` asks another connection the same question.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from contextlib import closing, suppress
 from functools import lru_cache
 from itertools import cycle
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from streamfw.broker import Broker
@@ -19,6 +23,8 @@ from streamfw.contracts.store.simulated import SimulatedDatabase
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.private.driver_addresses import address_of_driver
 from streamfw.util.addresses import address_of_url
+
+from .current import current_transaction
 
 DatabaseKeys: TypeAlias = frozenset[Hashable]
 UNKNOWN_DATABASE: Final[DatabaseKeys] = frozenset()
@@ -32,6 +38,74 @@ _SERVER_KINDS: Final = {
 }
 # No host, the loopback addresses, and the usual directories of Postgres's Unix socket all count as localhost.
 _LOCAL_HOSTS: Final = frozenset({"", "127.0.0.1", "::1", "/run/postgresql", "/var/run/postgresql", "/tmp"})
+
+
+class Identity(NamedTuple):
+    """A query for one text, and the `answer` that no other database gives, not even a restored copy.
+
+    `kind` is ``postgres`` or ``mysql``.
+    """
+
+    kind: str
+    question: str
+    answer: str
+
+
+class Cursor(Protocol):
+    """A cursor of Python's database API."""
+
+    def execute(self, sql: str, /) -> object: ...
+
+    def fetchall(self) -> Sequence[Sequence[object]]: ...
+
+    def close(self) -> None: ...
+
+
+_identities: Final[dict[Hashable, Identity]] = {}  # the latest one for each key of a broker
+
+
+def record_identity(address: str, identity: Identity) -> None:
+    """Record who has answered at a `Broker.address`."""
+    _identities.update(dict.fromkeys(keys_of_address(address), identity))
+
+
+def has_identity_of(
+    keys: Iterable[Hashable],
+    vendor: str,
+    driver: object,
+    new_cursor: Callable[[], Cursor],
+    is_autocommit: bool,
+    known: dict[Identity, bool],
+) -> bool:
+    """Return whether an open connection of a `driver` leads to the broker's database with these keys.
+
+    `known` keeps the results for this connection, so that its server is asked only once.
+    """
+    identity = next(filter(None, map(_identities.get, keys)), None)
+    if identity is None or vendor not in _SERVER_KINDS or _SERVER_KINDS[vendor][0] != identity.kind:
+        return False
+    if identity not in known:
+        # On Postgres, an error aborts the transaction that is open, or that the driver begins for the question.
+        is_in_transaction = not is_autocommit or current_transaction(driver) is driver
+        with closing(new_cursor()) as cursor:
+            answer = _ask(cursor, identity.question, in_savepoint=identity.kind == "postgres" and is_in_transaction)
+        known[identity] = answer in (identity.answer, identity.answer.encode())
+    return known[identity]
+
+
+def _ask(cursor: Cursor, question: str, in_savepoint: bool) -> object:
+    """Return the answer, or None if the server refuses the question."""
+    answer = None
+    if in_savepoint:
+        cursor.execute("savepoint streamfw_identity")
+    with suppress(Exception):  # A broken connection fails the next statement too.
+        cursor.execute(question)
+        answer = cursor.fetchall()[0][0]
+    if in_savepoint:
+        if answer is None:
+            cursor.execute("rollback to savepoint streamfw_identity")
+        cursor.execute("release savepoint streamfw_identity")
+    return answer
 
 
 def keys_of_broker(broker: Broker) -> DatabaseKeys:

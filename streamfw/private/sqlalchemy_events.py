@@ -1,4 +1,4 @@
-"""The undocumented parts of SQLAlchemy that are needed to warn of escapes.
+"""The undocumented parts of SQLAlchemy that are needed to detect escapes.
 
 `orm.sqlalchemy_escapes` detects escapes with event listeners. `ESCAPES` checks that the installed SQLAlchemy still has
 the names that are used here.
@@ -11,8 +11,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from sqlalchemy import Dialect
-from sqlalchemy.orm import Session
+from sqlalchemy import Connection, Dialect
+from sqlalchemy.orm import Session, SessionTransaction
 
 from . import PrivateParts
 
@@ -20,7 +20,11 @@ ESCAPES: Final = PrivateParts(
     "SQLAlchemy",
     "2.1.11",
     "no warning tells of an effect outside of a transaction",
-    {"sqlalchemy.event.attr:_ClsLevelDispatch": "_clslevel", "sqlalchemy.orm:Session": "_is_clean _new"},
+    {
+        "sqlalchemy.event.attr:_ClsLevelDispatch": "_clslevel",
+        "sqlalchemy.orm:Session": "_is_clean _new",
+        "sqlalchemy.orm:SessionTransaction": "_connections",
+    },
 )
 
 
@@ -47,6 +51,11 @@ def wait_for_dispatch() -> None:
 def has_unflushed(session: Session) -> bool:
     """Return whether objects are new, changed or deleted. The public collections would copy all of them."""
     return not session._is_clean()
+
+
+def connections_of(transaction: SessionTransaction) -> list[Connection]:
+    """Return the connections that a session's transaction has taken, without taking one."""
+    return [entry[0] for entry in transaction._connections.values()]
 
 
 def on_first_new_object(callback: Callable[[Session], None]) -> Callable[[Session, object], None]:

@@ -12,7 +12,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from streamfw.unit_of_work.uncommitted import warn_if_connection_uncommitted, warn_if_session_uncommitted
+from streamfw.unit_of_work.uncommitted import watch_connection_close, watch_session_close
 
 _ATTRIBUTE: Final = "_streamfw_undo_log"  # where a session or connection keeps its `_UndoLog`
 
@@ -28,12 +28,13 @@ def on_rollback(using: Any, undo: Callable[[], None]) -> None:
     if issubclass(type(caller), Session):
         if not caller.in_transaction():
             caller.begin()
-        warn_if_session_uncommitted(caller)
+        watch_session_close(caller)
         log = _log_of(caller, _follow_session)
     elif issubclass(type(caller), Connection):
-        if not caller.in_transaction():
+        must_begin = not caller.in_transaction()
+        if must_begin:
             caller.begin()
-            warn_if_connection_uncommitted(caller)
+        watch_connection_close(using, has_begun=must_begin)
         log = _log_of(caller, _follow_connection)
     else:
         return

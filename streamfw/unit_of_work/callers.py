@@ -102,15 +102,16 @@ class CallerConnection(NamedTuple):
     async def connection(self) -> Any:
         """Return SQLAlchemy's connection. SQLAlchemy begins transactions and savepoints lazily, so this call may begin
         them."""
-        from .uncommitted import warn_if_connection_uncommitted, warn_if_session_uncommitted
+        from .uncommitted import watch_connection_close, watch_session_close
 
         if self.session is not None:
             connection = await maybe_await(self.session.connection(bind_arguments={"bind": self.bind}))
-            warn_if_session_uncommitted(getattr(self.session, "sync_session", self.session))
+            watch_session_close(getattr(self.session, "sync_session", self.session))
             return connection
-        if not self.bind.in_transaction():  # without a transaction, SQLAlchemy's commit would not reach the driver
+        must_begin = not self.bind.in_transaction()
+        if must_begin:  # without a transaction, SQLAlchemy's commit would not reach the driver
             await maybe_await(self.bind.begin())
-            warn_if_connection_uncommitted(getattr(self.bind, "sync_connection", self.bind))
+        watch_connection_close(self.bind, has_begun=must_begin)
         return self.bind
 
     async def run[T](self, work: Callable[[Any], Awaitable[T]]) -> T:
@@ -119,12 +120,19 @@ class CallerConnection(NamedTuple):
         A connection that has joined a handler's transaction shares one driver connection with other sessions. It has a
         method `for_store`, through which the work waits for those sessions, and counts as this connection's own.
         """
+        from .uncommitted import IS_PUBLISHING
+
         connection = await self.connection()
-        for_store = getattr(getattr(connection, "sync_connection", connection), "for_store", None)
-        if for_store is None:
-            return await work(connection)
-        result: T = await for_store(partial(work, connection), needs_transaction())
-        return result
+        sync_connection = getattr(connection, "sync_connection", connection)
+        for_store = getattr(sync_connection, "for_store", None)
+        vars(sync_connection)[IS_PUBLISHING] = True
+        try:
+            if for_store is None:
+                return await work(connection)
+            result: T = await for_store(partial(work, connection), needs_transaction())
+            return result
+        finally:
+            vars(sync_connection)[IS_PUBLISHING] = False
 
     def run_on_driver[T](self, work: Callable[[Any], Awaitable[T]]) -> Awaitable[T]:
         """Call `work` with the driver's connection, inside the transaction of its ORM."""

@@ -32,6 +32,7 @@ from streamfw.brokerkit.secrets import Secret
 from streamfw.contracts.store.watch import SilenceCheck
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, redact
+from streamfw.orm.databases import Identity, record_identity
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_login, translate_error
 from streamfw_postgres.private import ASYNCPG
 
@@ -39,7 +40,7 @@ from .abandoned import AbandonedSessions
 from .hosts import HostArguments
 from .login import Login
 from .pooler import PoolerSession, PoolMode, apply_settings, detect_transaction_pooler
-from .server_identity import is_other_server, read_identity
+from .server_identity import IDENTITY_QUERY, is_other_server, read_identity
 from .settings import Session, initialize_session
 
 if TYPE_CHECKING:
@@ -59,6 +60,7 @@ class Database:
     - `host`: another server than that of the URL, such as a standby, with its port.
     - `secret`: replaces the password.
     - `direct_url`: leads past a pooler.
+    - `address`: the `Broker.address` under which the identity of the database is recorded, if any.
     """
 
     def __init__(
@@ -70,7 +72,9 @@ class Database:
         secret: Secret | None = None,
         pool_mode: PoolMode = "auto",
         direct_url: str | None = None,
+        address: str = "",
     ) -> None:
+        self._address = address
         self._url = url
         self._timeout = timeout
         self._secret = secret
@@ -296,6 +300,8 @@ class Database:
             session.expect_server(identity, self.watch.record_server)
         self.watch.record_connection(session, identity)
         self._sessions[session] = identity
+        if identity is not None and self._address:
+            record_identity(self._address, Identity("postgres", IDENTITY_QUERY, identity))
 
     async def _refuse_standby(self, session: Session, purpose: str) -> None:
         """Raise `BrokerUnavailable` if the session has reached a standby although a primary is needed.

@@ -17,6 +17,7 @@ _IDENTITY_SQL: Final = (
     "pg_catalog.concat(extract(epoch from pg_catalog.pg_postmaster_start_time()), '@', "
     "pg_catalog.pg_relation_filepath('pg_catalog.pg_class'))"
 )
+IDENTITY_QUERY: Final = f"select {_IDENTITY_SQL}"
 _GUARD_ERROR_PREFIX: Final = "streamfw: the server is now "
 _GUARD_ERROR: Final = re.compile(rf"{_GUARD_ERROR_PREFIX}([\d.]+@[\w/]*)", re.ASCII)
 
@@ -24,7 +25,7 @@ _GUARD_ERROR: Final = re.compile(rf"{_GUARD_ERROR_PREFIX}([\d.]+@[\w/]*)", re.AS
 async def read_identity(session: asyncpg.Connection) -> str | None:
     """Return the identity of a session's server and database, or None if the server refuses the query."""
     try:
-        identity: str = await session.fetchval(f"select {_IDENTITY_SQL}")
+        identity: str = await session.fetchval(IDENTITY_QUERY)
     except asyncpg.PostgresError as error:
         if not refuses_statement(error):
             raise

@@ -11,7 +11,7 @@ import msgspec
 
 from streamfw.broker import Capabilities
 from streamfw.brokerkit.own_tables.routes import TableRoutes
-from streamfw.orm.databases import DatabaseKeys
+from streamfw.orm.databases import UNKNOWN_DATABASE, DatabaseKeys
 from streamfw.outbox.outbox import Outbox
 from streamfw.outbox.ownership import Origin
 from streamfw.outbox.tracked import Tracked
@@ -35,6 +35,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     - `tracked`: the publish middleware `Tracked` keeps a copy of each message in another broker. `trackers`: all such
       middleware of the app.
     - `database_keys`: what identifies the database of each broker of the app, by the broker's name.
+    - `caller_database`: the same for the database in which ``using=`` stores the messages for this broker.
     """
 
     broker: str
@@ -50,6 +51,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     tracked: bool
     trackers: Sequence[Tracked] = ()
     database_keys: Mapping[str, DatabaseKeys] = {}
+    caller_database: DatabaseKeys = UNKNOWN_DATABASE
 
     @property
     def has_store(self) -> bool:

@@ -1,18 +1,19 @@
 """Checks that a publish or a cancellation does not escape from the transaction around it.
 
-In a transactional handler, whose transaction is its "unit" of work, an escape into the handler's own database is
-refused, and one to another broker gets a warning. Outside such handlers, `check_effect` may warn.
+In a transactional handler, whose transaction is its "unit" of work, an escape is refused. The exception is one whose
+``using=`` names a transaction in another database, which gets a warning. Outside such handlers, `check_effect` decides.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 
 from streamfw.broker import UnitOfWork
 from streamfw.errors import StreamError
 from streamfw.message import Outgoing
 from streamfw.orm.current import HandlerTransaction, is_part_of
-from streamfw.orm.databases import UNKNOWN_DATABASE
+from streamfw.orm.databases import UNKNOWN_DATABASE, DatabaseKeys
 from streamfw.orm.escapes import (
     check_effect,
     django_advice,
@@ -20,6 +21,7 @@ from streamfw.orm.escapes import (
     is_handler_running,
     is_test_transaction,
     refuse_escape,
+    refuse_other_broker,
     warn_in_handler,
 )
 from streamfw.outbox.outbox_unit import OutboxUnit
@@ -29,15 +31,21 @@ from .destination import Destination
 from .sinks import SinkChooser
 
 _HOW_TO_JOIN = (
-    "from a second App, pass using=current_transaction(), and for another broker, make the handler's database the "
-    "app's `store`"
+    "for another broker, name the handler's database as the app's store=, and from a second App, pass "
+    "using=current_transaction(). Or make the call in after_commit"
 )
 
 
 class EscapeChecks:
-    """The checks for one broker of an app. In each method, `using` is the value of ``using=``."""
+    """The checks for one broker of an app. In each method, `using` is the value of ``using=``.
 
-    def __init__(self, destination: Destination, sinks: SinkChooser) -> None:
+    `caller_transaction` turns that value into a transaction, and raises if it cannot.
+    """
+
+    def __init__(
+        self, destination: Destination, sinks: SinkChooser, caller_transaction: Callable[[object], UnitOfWork | None]
+    ) -> None:
+        self._caller_transaction = caller_transaction
         self._destination = destination
         self._sinks = sinks
 
@@ -54,26 +62,34 @@ class EscapeChecks:
             return
         # Only a handler's transaction has a database to compare with.
         brokers = () if unit is None else (self._first_stop(caller_unit, message),)
-        self._check(f"a publish to {name!r}", using, *brokers)
+        self._check(f"a publish to {name!r}", using, self._destination.caller_database, *brokers)
 
     def check_change(self, action: str, using: object) -> None:
         """Check the cancellation or rescheduling of a waiting message. Raises `BrokerRefused`."""
         destination = self._destination
         if destination.waiting is None:
-            self._check(action, using, destination.broker)
-        else:
-            self._check(action, using, destination.broker, destination.waiting.store)
+            self.check_write(action, using)
+            return
+        # With ``using=``, only the store is searched, which misses a message that waits in the broker itself.
+        waits_elsewhere = destination.has_unique and destination.waiting.store != destination.broker
+        database = UNKNOWN_DATABASE if waits_elsewhere else destination.caller_database
+        self._check(action, using, database, destination.broker, destination.waiting.store)
 
     def check_write(self, action: str, using: object) -> None:
         """Check another write to this broker. Raises `BrokerRefused`."""
-        self._check(action, using, self._destination.broker)
+        destination = self._destination
+        database = destination.caller_database & destination.database_keys.get(destination.broker, UNKNOWN_DATABASE)
+        self._check(action, using, database, destination.broker)
 
-    def _check(self, action: str, using: object, *brokers: str) -> None:
-        """Check an effect that writes to these brokers. `action` names it."""
+    def _check(self, action: str, using: object, caller_database: DatabaseKeys, *brokers: str) -> None:
+        """Check an effect that writes to these brokers, and could join a transaction in `caller_database`.
+
+        `action` names it.
+        """
         unit = CURRENT_UNIT.get(None)
         if unit is None:
             if using is None:
-                check_effect(action)
+                check_effect(action, caller_database, self._can_join)
             return
         if not is_handler_running(unit):
             return
@@ -84,7 +100,17 @@ class EscapeChecks:
         if any(self._is_database_of(unit, broker) for broker in brokers):
             is_django = hasattr(using, "vendor")
             refuse_escape(unit, action, django_advice(unit, using) if is_django else "")
+        if using is None:
+            refuse_other_broker(unit, action, _HOW_TO_JOIN)
         warn_in_handler(action, _HOW_TO_JOIN)
+
+    def _can_join(self, using: object) -> bool:
+        """Return whether ``using=`` would take this session or connection. Its driver may be unsupported."""
+        try:
+            self._caller_transaction(using)
+        except Exception:  # Django has its own error for a transaction that must be rolled back.
+            return False
+        return True
 
     def _first_stop(self, caller_unit: UnitOfWork | None, message: Outgoing | None) -> str:
         """Return the name of the broker in which a publish stores its message: this one, or the outbox's store."""

@@ -4,7 +4,7 @@ A message is made by the `MessagePreparer`, passes the middleware in the `Transm
 transaction, outbox or connection that `SinkChooser` chooses. `PublishPath` joins these parts.
 
 `App.publish` and each `Publisher` end up here. An app has one path per broker, which `JobRecordingPath` wraps for the
-names of jobs. A publish that escapes from the transaction around it gets a warning.
+names of jobs. `EscapeChecks` refuses a publish that escapes from the transaction around it.
 
 This code runs for each message, so it avoids function calls where a comparison will do.
 """
@@ -93,7 +93,7 @@ class PublishPath:
         self.transmitter = Transmitter(
             destination, sinks, reachability, preparer.check, middleware, around, has_timeouts, job_ids
         )
-        self._escapes = EscapeChecks(destination, sinks)
+        self._escapes = EscapeChecks(destination, sinks, caller_transaction)
 
         # The parts' bound methods become attributes here, because a method that only delegates would cost a call.
         self.note_publish = self._escapes.check_publish

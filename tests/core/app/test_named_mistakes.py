@@ -15,8 +15,10 @@ from typing import Any
 
 import pytest
 
-from streamfw import App, Router, cron, every, subscriber
+from streamfw import App, Message, Router, cron, every, subscriber
 from streamfw.config.reading import read
+from streamfw.inbox import Inbox
+from streamfw.testing import TestApp
 from tests.core.app.test_first_steps import mistakes
 from tests.helpers import eventually
 
@@ -42,7 +44,7 @@ async def test_the_start_line_says_where_each_url_comes_from(
     )
 
 
-async def test_a_publish_that_is_never_awaited(recwarn: pytest.WarningsRecorder) -> None:
+async def test_a_publish_that_is_never_awaited(caplog: Log) -> None:
     app, done = App(broker="memory://"), []
 
     @app.subscriber("orders")
@@ -55,10 +57,24 @@ async def test_a_publish_that_is_never_awaited(recwarn: pytest.WarningsRecorder)
     loop = asyncio.get_running_loop()
     async with app.running():
         await app.publish_many("orders", [1, 2])
-        await eventually(lambda: len(done) == 2)
-    warning = recwarn.pop(RuntimeWarning)
-    assert "'App.publish' was never awaited" in str(warning.message)
-    assert (warning.filename, warning.lineno) == (__file__, ship.__code__.co_firstlineno + 2)
+        await eventually(lambda: len(warnings_in(caplog)) >= 2)
+    place = f"{__file__}:{ship.__code__.co_firstlineno + 2}"
+    assert f"TypeError: {place}: the handler called App.publish() without awaiting it" in warnings_in(caplog)[0]
+
+
+async def test_an_inbox_does_not_mark_a_message_whose_publish_is_never_awaited() -> None:
+    @subscriber("orders", middleware=[Inbox()], attempts=2, backoff=0)
+    async def ship(order: int, message: Message) -> None:
+        for _ in range(300):
+            await tb.app.publish("labels", order)
+        publish = tb.app.publish("receipts", order)
+        if message.attempt == 2:
+            await publish
+
+    async with TestApp(App(ship, name="shop")) as tb:
+        await tb.publish("orders", 1)
+        await tb.advance(60)
+        assert len(tb.published("receipts")) == 1
 
 
 async def test_run_in_an_event_loop_or_a_thread() -> None:

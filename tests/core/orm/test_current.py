@@ -101,7 +101,7 @@ def test_there_is_no_current_connection(facts, committed, said):
 )
 def test_a_publish_escapes_if_its_transaction_has_written(steps, using, caplog, monkeypatch):
     monkeypatch.setattr("streamfw.orm.escapes._warned", set())
-    watch_orms(True)
+    watch_orms()
     engine = create_engine("sqlite://")
     Base.metadata.create_all(engine)
     session = Session(engine)
@@ -109,7 +109,7 @@ def test_a_publish_escapes_if_its_transaction_has_written(steps, using, caplog, 
     session.commit()
     results = {}
     actions = {
-        "publish": lambda: check_effect("a publish"),
+        "publish": lambda: check_effect("a publish", frozenset(), bool),
         "begin": session.begin,
         "commit": session.commit,
         "rollback": session.rollback,

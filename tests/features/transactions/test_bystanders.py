@@ -31,11 +31,10 @@ def test_the_first_app_may_start_while_a_listener_runs_in_this_or_another_thread
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("warns", "most", "most_with_20_objects"), [(True, 1.05, 1.08), (False, 1.0, 1.0)])
-def test_the_calls_of_a_small_session(run, warns, most, most_with_20_objects):
-    with_20_objects, *small = map(float, run("cost", warns).split())
-    assert max(small) <= most
-    assert with_20_objects <= most_with_20_objects
+def test_the_calls_of_a_small_session(run):
+    with_20_objects, *small = map(float, run("cost").split())
+    assert max(small) <= 1.05
+    assert with_20_objects <= 1.08
 
 
 @pytest.mark.long

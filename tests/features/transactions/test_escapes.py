@@ -1,18 +1,20 @@
-"""Effects that leave their transaction and are not refused get one warning, which names the line.
+"""A publish that leaves its transaction is refused or gets one warning. Both name the line.
 
-Those lines end in ``# escapes``. The refusals are in `test_refused_writes`.
+The lines with a warning end in ``# escapes``. The refusals of writes are in `test_refused_writes`.
 """
 
 import asyncio
 import inspect
 import re
-from contextlib import closing, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 
 import pytest
 from django.db import connections, transaction
-from sqlalchemy import text
+from sqlalchemy import NullPool, create_engine, text
+from sqlalchemy.orm import Session
 
 from streamfw import App, outside_transaction, subscriber
+from streamfw.errors import BrokerRefused
 from streamfw.integrations.sync import SyncApp
 from tests.services.django import alias_of
 
@@ -35,20 +37,31 @@ def assert_warned(caplog, function, block=nullcontext):
     assert places == (marked if block is nullcontext else [])
 
 
+@contextmanager
+def refused_unless_meant(block, remedy="pass using="):
+    refusal = pytest.raises(BrokerRefused, match=rf"^{re.escape(__file__)}:\d+: .*{remedy}.*outside_transaction\(\)")
+    with refusal if block is nullcontext else nullcontext():
+        yield
+
+
 @on("sqlite")
 @on_purpose
-async def test_a_handler_publishes_to_another_broker(site, block, caplog):
+async def test_a_handler_publishes_to_another_broker(site, block):
     @subscriber("orders", transactional=True, attempts=1)
     async def handler(n: int):
         await app.publish("kept", n)
         with block():
-            await asyncio.gather(app.publish_many("sold", [n], broker="other"))  # escapes
-            await app.cancel("deadlines", unique_key="a", broker="other")  # escapes
+            with refused_unless_meant(block, "store="):
+                await asyncio.gather(app.publish_many("sold", [n], broker="other"))
+            with refused_unless_meant(block, "store="):
+                await app.cancel("deadlines", unique_key="a", broker="other")
+        ended.append(n)
 
+    ended = []
     app = App(handler, name="default", brokers={"default": site.with_options(), "other": "memory://"})
     await site.handled(app, [1, 2])
-    assert_warned(caplog, handler, block)
-    assert site.waiting("kept") == [1, 2]
+    assert ended == [1, 2]
+    assert site.waiting("kept") == ([] if block is nullcontext else [1, 2])
 
 
 @pytest.mark.sampled
@@ -68,16 +81,23 @@ async def test_in_a_transaction_of_sqlalchemy(site, block, caller, caplog):
         with block():
             async with maker() as session:
                 session.add(Sale(id=0))
-                await app.publish("sold", 1)  # escapes
+                with refused_unless_meant(block):
+                    await app.publish("sold", 1)
                 await session.flush()
                 await asyncio.gather(app.publish_unique("sold", 1, str(n)))  # escapes
-                await app.cancel("deadlines", unique_key="a")  # escapes
+                with refused_unless_meant(block):
+                    await app.cancel("deadlines", unique_key="a")
             async with maker() as session:
                 await asyncio.create_task(session.get(Sale, -1))  # as a dependency of FastAPI, in a copy of the context
                 session.add(Sale(id=0))
-                await app.publish("sold", 1)  # escapes
+                with refused_unless_meant(block):
+                    await app.publish("sold", 1)
             async with maker.kw["bind"].begin() as connection:
                 await connection.execute(INSERT, {"n": n + 10})
+                with refused_unless_meant(block):
+                    await app.publish("sold", 1)
+            with Session(create_engine("sqlite://", poolclass=NullPool)) as elsewhere:
+                elsewhere.add(Sale(id=0))
                 await app.publish("sold", 1)  # escapes
         await app.publish("sold", 0)
 
@@ -90,7 +110,7 @@ async def test_in_a_transaction_of_sqlalchemy(site, block, caller, caplog):
         else:
             await site.handled(app, [1, 2])
     assert_warned(caplog, request, block)
-    assert site.waiting("sold") == [0] * 8 + [1] * 8
+    assert site.waiting("sold") == [0] * 8 + [1] * (4 if block is nullcontext else 10)
     assert "context variable" not in caplog.text
 
 
@@ -103,10 +123,12 @@ async def test_in_blocking_views(site, block, caplog):
         with closing(SyncApp(App(broker=site.url))) as events, closing(connections[alias]):
             with block(), maker() as session:
                 session.execute(INSERT, {"n": 1})
-                events.publish("sold", 1)  # escapes
+                with refused_unless_meant(block):
+                    events.publish("sold", 1)
             with block(), transaction.atomic(alias):
                 connections[alias].cursor().execute("insert into sale values (2)")
-                events.publish("sold", 2)  # escapes
+                with refused_unless_meant(block):
+                    events.publish("sold", 2)
                 events.publish("sold", 3, using=connections[alias])
                 transaction.on_commit(lambda: events.publish("sold", 4), alias)
             with transaction.atomic(alias):
@@ -116,7 +138,7 @@ async def test_in_blocking_views(site, block, caplog):
     async with maker_of(site, blocking=True) as maker:
         await asyncio.to_thread(view)
     assert_warned(caplog, view, block)
-    assert site.waiting("sold") == [1, 2, 3, 4, 5]
+    assert site.waiting("sold") == ([3, 4, 5] if block is nullcontext else [1, 2, 3, 4, 5])
 
 
 @on("sqlite")
@@ -125,7 +147,7 @@ async def test_sqlite_names_the_callers_own_lock(site):
     app = App(broker=site.with_options(busy_timeout=1))
     async with app.running(), maker_of(site) as maker, maker() as session:
         await session.execute(INSERT, {"n": 1})
-        with pytest.raises(Exception, match="pass it as using="):
+        with outside_transaction(), pytest.raises(Exception, match="pass it as using="):
             await app.publish("sold", 1)
 
 

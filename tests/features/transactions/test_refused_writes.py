@@ -160,18 +160,20 @@ async def test_publishes_and_cancellations(site):
 
 
 @on("sqlite")
-async def test_a_second_app_is_refused_only_where_its_message_would_wait_in_the_database(site):
+async def test_a_second_app_is_refused_as_a_write_only_where_its_message_would_wait_in_the_database(site):
     caught, second = Caught(), App(broker="memory://", brokers={"db": site.url}, store="db")
 
     @subscriber("orders", **ONCE)
     async def handler(n: int):
-        with caught:
+        with pytest.raises(BrokerRefused, match="even if the handler fails") if n == 1 else caught:
             await second.publish("sold", n, delay=0 if n == 1 else 3600)
+        ended.append(n)
 
+    ended = []
     async with second.running():
         await site.handled(App(handler, broker=site.with_options()), [1, 2])
     caught.assert_refused(1)
-    assert site.waiting("orders.dead") == [2]
+    assert ended == site.waiting("orders.dead") == [1, 2]
 
 
 @everywhere
@@ -185,7 +187,8 @@ async def test_another_database_is_free(site, tmp_path):
             session.add(Sale(id=1))
             await session.flush()
             await second.publish("sold", 1, using=session)
-        await second.publish("sold", 2)
+        with outside_transaction():
+            await second.publish("sold", 2)
         await sync_to_async(django_write)(alias, 2)
 
     async with maker_of(other) as maker, second.running():

@@ -102,6 +102,7 @@ class OutboxSetup:
             self._origins[name] = self._origin_of(name, outbox, app_name, declared)
             waiting = self._choose_waiting(name, outbox)
             routes = routes_of(broker)
+            caller_outbox = self._outbox_for_callers(name)
             destinations[name] = Destination(
                 broker=name,
                 capabilities=broker.capabilities,
@@ -117,6 +118,7 @@ class OutboxSetup:
                 tracked=bool(trackers) and name not in {*stores, *(tracker.store for tracker in trackers)},
                 trackers=trackers,
                 database_keys=database_keys,
+                caller_database=database_keys[name if caller_outbox is None else caller_outbox.store],
             )
         return destinations
 
@@ -206,6 +208,16 @@ class OutboxSetup:
             return None
         return outbox
 
+    def _outbox_for_callers(self, name: str) -> Outbox | None:
+        """Return the outbox for publishes with ``using=`` to a broker, or None if the broker itself takes them.
+
+        The caller's connection is expected in the outbox's database, unless the broker is a database with the caller's
+        own tables.
+        """
+        if self._names_its_store or self._store.name is None or self._store.has_data_of(name):
+            return self.outbox_for(name)
+        return None
+
     def caller_transaction_finder(self, name: str) -> Callable[[object], UnitOfWork | None]:
         """Return the function that turns the value of ``using=`` into a `UnitOfWork`, for publishes to the broker
         `name`.
@@ -214,13 +226,7 @@ class OutboxSetup:
         broker, the unit of work writes to the outbox. The function returns None for a handler's own transaction, which
         a publish joins anyway.
         """
-        # The caller's connection is expected in the outbox's database, unless `name` is a database with the caller's
-        # own tables.
-        outbox = (
-            self.outbox_for(name)
-            if self._names_its_store or self._store.name is None or self._store.has_data_of(name)
-            else None
-        )
+        outbox = self._outbox_for_callers(name)
         store_name = name if outbox is None else outbox.store
         store = self.brokers[store_name]
         is_simulated = isinstance(store, SimulatedDatabase)
