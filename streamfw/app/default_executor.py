@@ -6,13 +6,14 @@ cancelled, so the next message of the same key could overtake it.
 """
 
 import socket
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
 from typing import cast
 
-from streamfw.contracts.worker_state import CURRENT_WORKER, WorkerState
+from streamfw.contracts.worker_state import CURRENT_WORKER, ExecutorCall, WorkerState
 
 
 class DefaultExecutor(ThreadPoolExecutor):
@@ -37,9 +38,11 @@ class _HandlerFuture[T](Future[T]):
     def __init__(self, worker: WorkerState) -> None:
         super().__init__()
         self._worker = worker
+        self._thread = 0
 
     def run(self, function: Callable[[], T]) -> None:
         """Call `function` and keep its result, unless this future is cancelled."""
+        self._thread = threading.get_ident()
         if not self.set_running_or_notify_cancel():
             return
         try:
@@ -50,5 +53,5 @@ class _HandlerFuture[T](Future[T]):
     def cancel(self) -> bool:
         if super().cancel():
             return True
-        self._worker.record_cancelled_thread(cast("Future[object]", self))
+        self._worker.record_cancelled_thread(ExecutorCall(cast("Future[object]", self), self._thread))
         return False

@@ -38,6 +38,7 @@ __all__ = [
     "CANCELLED_BY_JOB",
     "CURRENT_WORKER",
     "AbandonedThread",
+    "ExecutorCall",
     "OpenRequest",
     "WorkerPoolView",
     "WorkerState",
@@ -119,6 +120,13 @@ class AbandonedThread(Protocol):
         """Return the outcome that replaces the usual one."""
 
 
+class ExecutorCall(NamedTuple):
+    """A handler's call in the default executor: its result, and the identifier of its thread."""
+
+    future: Future[object]
+    thread: int
+
+
 class OpenRequest(NamedTuple):
     """A request to `name` over `connection` that waits for its reply. `caller` is the worker's message at its start."""
 
@@ -166,7 +174,7 @@ class WorkerState:
         self.abandoned_thread: AbandonedThread | None = None  # set once the worker no longer waits for that thread
         # The work that the call may leave unfinished; see `unfinished_work`:
         self.coroutines: list[MadeCoroutine] = []  # its publishes, which it must await
-        self.cancelled_threads: list[Future[object]] = []  # its calls in the default executor that nobody awaits now
+        self.cancelled_threads: list[ExecutorCall] = []  # its calls in the default executor that nobody awaits now
         self._call_number = 0  # see `CALL_NUMBER`
         # How many more calls set `CALL_NUMBER` at their start: 1 before the first call, then 0, and infinity once
         # another task or thread has called `own_messages`.
@@ -273,7 +281,7 @@ class WorkerState:
                 self._prune_at = max(_MIN_PRUNED, 2 * len(self.coroutines))
         self.coroutines.append(coroutine)
 
-    def record_cancelled_thread(self, thread: Future[object]) -> None:
+    def record_cancelled_thread(self, thread: ExecutorCall) -> None:
         """Record a thread that goes on although the wait for it was cancelled, if the current call is cancelled."""
         if self.stop_reasons and self.message is not None:
             self.cancelled_threads.append(thread)
@@ -445,13 +453,14 @@ class WorkerState:
         self.thread = thread
         self.start_clock(in_thread=True)
 
-    def record_wait_for_thread(self) -> None:
+    def record_wait_for_thread(self, thread: int) -> None:
         """Record that the cancelled call waits for one of its `cancelled_threads`, until `record_thread_end`."""
+        self.thread = thread
         self.in_thread = True
 
     def present_line(self) -> str:
         """Return ``file:line`` at which the running handler is, or an empty text. Thread-safe."""
-        return present_line(self.task, self.thread if self.in_thread and self.thread else None) or ""
+        return present_line(self.task, self.thread if self.in_thread else None) or ""
 
     def record_thread_end(self) -> None:
         """Record that the handler's thread has ended. Called from that thread."""

@@ -7,12 +7,11 @@ the worker calls it.
 
 import asyncio
 import logging
-from concurrent.futures import Future
 from contextlib import suppress
 
 from anyio import CancelScope
 
-from streamfw.contracts.worker_state import WorkerState
+from streamfw.contracts.worker_state import ExecutorCall, WorkerState
 from streamfw.outcome import Ack
 from streamfw.vocabulary.missing_awaits import refuse_dropped_calls
 
@@ -36,9 +35,9 @@ async def finish_work(worker: WorkerState, result: object) -> None:
         refuse_dropped_calls(coroutines)
 
 
-async def _wait_for_threads(worker: WorkerState, threads: list[Future[object]]) -> None:
+async def _wait_for_threads(worker: WorkerState, calls: list[ExecutorCall]) -> None:
     """Wait as for the thread of a `def` handler, whatever cancels this task meanwhile."""
-    if all(thread.done() for thread in threads):
+    if all(call.future.done() for call in calls):
         return
     if not worker.is_drained:  # The drain has a warning of its own.
         logger.warning(
@@ -47,10 +46,10 @@ async def _wait_for_threads(worker: WorkerState, threads: list[Future[object]]) 
             worker.format_ids(3),
             extra={"subscriber": worker.subscriber, "message_ids": worker.message_ids},
         )
-    worker.record_wait_for_thread()
     with CancelScope(shield=True):  # anyio's scopes cancel again at every iteration of the loop
-        for thread in threads:
-            ended = asyncio.wrap_future(thread)
+        for call in calls:
+            worker.record_wait_for_thread(call.thread)
+            ended = asyncio.wrap_future(call.future)
             while not ended.done():
                 with suppress(asyncio.CancelledError):
                     await asyncio.wait((ended,))

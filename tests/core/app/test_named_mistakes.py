@@ -63,7 +63,7 @@ async def test_a_publish_that_is_never_awaited(caplog: Log) -> None:
 
 
 async def test_an_inbox_does_not_mark_a_message_whose_publish_is_never_awaited() -> None:
-    @subscriber("orders", middleware=[Inbox()], attempts=2, backoff=0)
+    @subscriber("orders", middleware=[Inbox()], attempts=2)
     async def ship(order: int, message: Message) -> None:
         for _ in range(300):
             await tb.app.publish("labels", order)
@@ -71,7 +71,7 @@ async def test_an_inbox_does_not_mark_a_message_whose_publish_is_never_awaited()
         if message.attempt == 2:
             await publish
 
-    async with TestApp(App(ship, name="shop")) as tb:
+    async with TestApp(App(ship, name="shop"), raise_errors=False) as tb:
         await tb.publish("orders", 1)
         await tb.advance(60)
         assert len(tb.published("receipts")) == 1

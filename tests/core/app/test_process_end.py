@@ -14,6 +14,7 @@ import concurrent.futures, hashlib, logging, multiprocessing, os, re, signal, th
 import streamfw.app.exit_deadline
 logging.basicConfig(stream=sys.stdout, level=logging.INFO)
 streamfw.app.exit_deadline.STALL_GRACE_SECONDS = 0.5
+streamfw.engine.runtime.worker_drain.GRACE_SECONDS = 0.5
 
 def hang():
     say("begun")
