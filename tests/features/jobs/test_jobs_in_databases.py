@@ -185,6 +185,22 @@ async def test_a_transactional_member_cancels_its_own_set(site):
         assert (await jobs.get(id)).members == {"cancelled": 1}
 
 
+@pytest.mark.parametrize("site", ["sqlite", "mysql"], indirect=True)
+async def test_a_cancellation_joins_the_handlers_transaction(site):
+    @subscriber("q", transactional=True, attempts=1)
+    async def work(id: str) -> None:
+        assert await jobs.cancel(id)
+        if id == "kept":
+            raise ValueError("no paper")
+
+    jobs = Jobs("q", "later")
+    async with App(work, name="default", components=[jobs], **site[0]).running() as app:
+        for id, own_state, state in [("kept", "dead", "waiting"), ("gone", "done", "cancelled")]:
+            await app.publish("later", 1, message_id=id)
+            await reaches(jobs, await app.publish("q", id), own_state)
+            assert (await jobs.get(id)).state == state
+
+
 @pytest.mark.parametrize("site", ["sqlite", "mysql", "postgres"], indirect=True)
 async def test_a_job_that_committed_in_another_database_is_done(site, tmp_path):
     @subscriber("q", transactional="other")
