@@ -50,7 +50,9 @@ def has_changed_nothing(statement: ParsedStatement, sql: str, result: CursorResu
     A conditional update is a common way to check a balance. If it matches nothing, the session may end without a
     commit.
     """
-    return statement.verb in ("update", "delete") and ";" not in sql and not result.returns_rows and result.rowcount == 0
+    return (
+        statement.verb in ("update", "delete") and ";" not in sql and not result.returns_rows and result.rowcount == 0
+    )
 
 
 def writing_functions(dialect: Dialect, statement: ParsedStatement) -> set[str]:

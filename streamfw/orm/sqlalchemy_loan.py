@@ -19,7 +19,7 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
-from sqlalchemy import Connection, CursorResult, Engine, Transaction, event, inspect, util
+from sqlalchemy import Connection, Engine, Transaction, event, inspect, util
 from sqlalchemy.engine import NestedTransaction
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Session, sessionmaker
@@ -32,6 +32,7 @@ from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.private import sqlalchemy as private
 from streamfw.private.pools import discard_idle
 from streamfw.private.sqlalchemy import LentConnection, partly_undone_error
+from streamfw.private.sqlalchemy_sessions import RecordedConnection
 from streamfw.unit_of_work import context_after_commit, current_unit
 from streamfw.unit_of_work.callers import binds_of_session
 from streamfw.unit_of_work.connection_locks import refuse_connection_lock
@@ -135,20 +136,13 @@ class SessionLoan(Loan):
         self._adapter = connection.connection.dbapi_connection
         self._cleanup.callback(self._transaction.close)
         follow_savepoints(connection, self.watch, self._cleanup)
-        # It is no `LentConnection`, so its statements and publishes are followed from outside.
-        for name, listener in (("before_cursor_execute", self._count_statement), ("after_execute", self._record)):
-            event.listen(connection, name, listener)
-            self._cleanup.callback(event.remove, connection, name, listener)
-        vars(connection).update(recorder=None, for_store=partial(LentConnection.for_store, self._connection))
-        self._cleanup.callback(vars(connection).pop, "for_store")
+        event.listen(connection, "before_cursor_execute", self._count_statement)
+        self._cleanup.callback(event.remove, connection, "before_cursor_execute", self._count_statement)
+        self._cleanup.callback(setattr, connection, "__class__", type(connection))
+        connection.__class__ = RecordedConnection
 
     def _count_statement(self, *_: object) -> None:
         self.watch.use()
-
-    def _record(self, *arguments: object) -> None:
-        result = arguments[-1]
-        if self._parameter is not None and isinstance(result, CursorResult):
-            self._parameter.record_statement(result.context.statement, result)
 
     def begin_before_savepoints(self) -> None:
         """Make SQLite send ``BEGIN`` before a savepoint. This is for the memory broker, where no store sends it."""
@@ -218,7 +212,7 @@ class SessionLoan(Loan):
             *(session if argument is SESSION else argument for argument in args),
             **{name: session if argument is SESSION else argument for name, argument in kwargs.items()},
         )
-        parameter = SessionParameter(sync_session, self._connection, self.watch, self._roll_back, self._delay_listeners)
+        parameter = SessionParameter(sync_session, self._transaction, self.watch, self._delay_listeners)
         self._parameter = self._connection.recorder = parameter
         for argument in (*args, *kwargs.values()):
             self._hand_out(argument)
@@ -263,8 +257,9 @@ class SessionLoan(Loan):
         session = parameter.session
         if self._has_steps:
             _load_expired(session)
-        transaction = session.get_transaction()
-        if transaction is not None:
+        if not session.in_transaction():
+            session.flush()  # an object may have changed before and after the close of the last transaction
+        if (transaction := session.get_transaction()) is not None:
             private.prepare_commit(transaction)  # runs the `before_commit` listeners, and flushes
         if private.observes_end(session):
             self._plan_listeners(parameter)
@@ -289,11 +284,6 @@ class SessionLoan(Loan):
         parameter.end()
         self._parameter = self._connection.recorder = None
         self._last_session = parameter.session
-
-    def _roll_back(self) -> None:
-        """End SQLAlchemy's transaction, so that further statements are refused, and the attempt fails."""
-        if self._transaction.is_active:
-            self._transaction.rollback()
 
     def _hand_out(self, connection: object) -> None:
         """See `Loan._hand_out`. The use of the driver's connection counts as a write of the session."""

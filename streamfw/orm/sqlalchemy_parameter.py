@@ -11,11 +11,12 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-from sqlalchemy import Connection, CursorResult
+from sqlalchemy import CursorResult, Transaction
 from sqlalchemy.orm import Session, SessionTransaction
 
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.outcome.reading import MAY_SUCCEED
+from streamfw.private.sqlalchemy import partly_undone_error
 from streamfw.private.sqlalchemy_events import has_unflushed
 from streamfw.private.sqlalchemy_sessions import handled_exception, observe_transactions, stop_observing
 from streamfw.unit_of_work import refuse_effect
@@ -32,8 +33,8 @@ _OTHER_WORK: Final = ParsedStatement("", Effect.STATE)
 class SessionParameter:
     """Follows the session of one call of a handler, from its creation until `end`.
 
-    - `connection`: the connection that the session is bound to. Its statements are reported to `record_statement`.
-    - `roll_back`: rolls back the whole transaction.
+    - `transaction`: the whole transaction, on the session's connection. That reports its statements to
+      `record_statement`.
     - `delay_listeners`: see `Sessions`.
     - `delayed_commits`: for each commit whose listeners wait, a function that calls them, and a function that tells
       whether that commit still stands.
@@ -41,17 +42,12 @@ class SessionParameter:
     """
 
     def __init__(
-        self,
-        session: Session,
-        connection: Connection,
-        watch: StatementWatch,
-        roll_back: Callable[[], None],
-        delay_listeners: bool | None,
+        self, session: Session, transaction: Transaction, watch: StatementWatch, delay_listeners: bool | None
     ) -> None:
         self.session = session
-        self._connection = connection
+        self._transaction = transaction
+        self._connection = transaction.connection
         self._watch = watch
-        self._roll_back = roll_back
         self._delay_listeners = delay_listeners
         self._listeners: DelayedListeners | None = None
         self.delayed_commits: list[tuple[Callable[[bool], None], Callable[[], bool]]] = []
@@ -60,6 +56,7 @@ class SessionParameter:
         self._uncommitted: dict[ParsedStatement, int] = {}
         self._earlier_exception = sys.exception()  # as when middleware repeats a call in an `except` block
         observe_transactions(session, self)
+        connection = transaction.connection
         vars(session)["get_bind"] = lambda *_, **__: connection  # a routing session must not leave the transaction
         vars(session).update(begin=self._begin, rollback=self._rollback)
 
@@ -101,7 +98,7 @@ class SessionParameter:
         self._record(_UNSEEN_WRITE, self._watch.new_use())
 
     def record_other_work(self) -> None:
-        """Record a publish or a step of the handler. A rollback of the session would undo it, but a close would not."""
+        """Record a publish, a step or a failed statement. Only a rollback of the session would undo that."""
         self._record(_OTHER_WORK, self._watch.new_use())
 
     def _record(self, statement: ParsedStatement, use: int) -> None:
@@ -123,7 +120,12 @@ class SessionParameter:
         except Exception:  # The transaction has failed. This error must not replace the one that tells why.
             return True
 
-    # -- the ends of the session's transaction; see `TransactionObserver`
+    # -- the session's transactions; see `TransactionObserver`
+
+    def before_connect(self) -> None:
+        """Refuse to go on after the transaction. On a test's connection, the session would join that of the test."""
+        if not self._transaction.is_active:
+            raise partly_undone_error()
 
     def before_commit(self) -> None:
         """Keep the work so far, and delay the listeners or refuse them."""
@@ -136,7 +138,9 @@ class SessionParameter:
     def before_rollback(self) -> None:
         """Fail the attempt if the rollback has something to undo, or if it answers an exception."""
         error = handled_exception()
-        follows_error = error is not None and error is not self._earlier_exception and not isinstance(error, MAY_SUCCEED)
+        follows_error = (
+            error is not None and error is not self._earlier_exception and not isinstance(error, MAY_SUCCEED)
+        )
         if follows_error or self.has_raw_connection or self._has_uncommitted(Effect.STATE):
             self._roll_back()
         self._uncommitted.clear()
@@ -146,3 +150,8 @@ class SessionParameter:
         if self._has_uncommitted(Effect.UNKNOWN):
             self._roll_back()
         self._uncommitted.clear()
+
+    def _roll_back(self) -> None:
+        """End the whole transaction, so that further statements are refused, and the attempt fails."""
+        if self._transaction.is_active:
+            self._transaction.rollback()

@@ -11,10 +11,9 @@ acknowledgement commit together. The public API is not enough for that. The file
 from __future__ import annotations
 
 import asyncio
-import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial, wraps
-from typing import Any, Final, NoReturn, Protocol, cast
+from typing import Any, Final, NoReturn, cast
 
 from sqlalchemy import Connection, CursorResult, Engine, QueuePool, __version__, util
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
@@ -24,6 +23,7 @@ from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import BrokerRefused
 
 from . import PrivateParts
+from .sqlalchemy_sessions import RecordedConnection
 
 _KNOWN_GOOD_VERSION: Final = "2.1.11"
 _HAS_STARTED_FLAG: Final = __version__.startswith("2.0.")  # in 2.0, the asyncpg adapter has `_started`
@@ -38,7 +38,7 @@ SESSIONS: Final = PrivateParts(
     "a session cannot share the transaction of a message",
     {
         "sqlalchemy.engine:Connection": "_commit_impl _rollback_impl _execute_context _handle_dbapi_exception",
-        "sqlalchemy.orm:SessionTransaction": "_connections _prepare_impl _state",
+        "sqlalchemy.orm:SessionTransaction": "_connection_for_bind _connections _prepare_impl _state",
         "sqlalchemy.orm:Session": "_autobegin_t _close_impl _is_clean _transaction",
         "sqlalchemy.util.concurrency": "in_greenlet",
         "sqlalchemy.orm.session:SessionTransactionState": "DEACTIVE",
@@ -68,7 +68,6 @@ JOINING: Final = PrivateParts(
         "sqlalchemy.event.base:_Dispatch": "_join",
         "sqlalchemy.orm:InstanceState": "_expire _modified_event callables",
         "sqlalchemy.orm:Session": f"_new {_ENTRY_METHODS}",
-        "sqlalchemy.orm:SessionTransaction": "_connection_for_bind _connections",
     },
 )
 STREAMS: Final = PrivateParts(
@@ -337,15 +336,7 @@ def partly_undone_error() -> BrokerRefused:
     )
 
 
-class WorkRecorder(Protocol):
-    """Learns what is done on a `LentConnection`."""
-
-    def record_statement(self, sql: str, result: CursorResult[object]) -> None: ...
-
-    def record_write(self) -> None: ...
-
-
-class LentConnection(Connection):
+class LentConnection(RecordedConnection):
     """A connection whose transaction may belong to streamfw's store, and is only lent to a session.
 
     `watch` is the `StatementWatch` that tracks the statements of the store's transaction, and it is set exactly while
@@ -355,24 +346,8 @@ class LentConnection(Connection):
 
     watch: StatementWatch | None = None
     check_sql: Callable[[str, str], None]  # set with `watch`; gets a statement and the dialect's name, and may refuse
-    recorder: WorkRecorder | None = None  # set while a handler with a session parameter runs
     rolled_back = False
     streams: tuple[CursorResult[Any], ...] = ()  # the results that read from a cursor of Postgres
-
-    @property
-    def connection(self) -> PoolProxiedConnection:
-        """The pooled connection. If the program takes it, that counts as a write, because its statements are unseen."""
-        if self.recorder is not None and self.watch is not None and not self.watch.running:
-            package = (sys._getframemodulename(1) or "").partition(".")[0]  # no frame in `get_raw_connection()`
-            if package not in ("sqlalchemy", "streamfw", "streamfw_postgres"):
-                self.recorder.record_write()
-        return super().connection
-
-    async def for_store[T](self, work: Callable[[], Awaitable[T]], writes: bool) -> T:
-        """Run statements of the store, such as a publish. `CallerConnection.run` finds this method by its name."""
-        if writes and self.recorder is not None:
-            self.recorder.record_write()
-        return await work()
 
     def commit(self) -> None:
         """Commit, unless the transaction is lent. Then this acts like ``session.commit()`` in a handler."""
@@ -407,8 +382,6 @@ class LentConnection(Connection):
             return self.exec_driver_sql(cleaned_sql)
         with self.watch.statement(sql):
             result = super()._execute_context(dialect, constructor, statement, *args, **kwargs)
-        if self.recorder is not None:
-            self.recorder.record_statement(sql, result)
         if dialect.name == "postgresql" and has_unread_rows(result):
             self.streams = (*filter(has_unread_rows, self.streams), result)
         return result

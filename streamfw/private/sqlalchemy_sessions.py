@@ -1,21 +1,74 @@
-"""The undocumented parts of SQLAlchemy that tell when a handler's session ends its transaction.
+"""The undocumented parts of SQLAlchemy that tell what a handler's session does, and when its transaction ends.
 
-SQLAlchemy's events come too late for that. By then, a rollback has reached the connection, and a close has dropped the
-unflushed objects. `private.sqlalchemy.SESSIONS` checks that the names still exist.
+SQLAlchemy's events come too late for the ends. By then, a rollback has reached the connection, and a close has dropped
+the unflushed objects. `private.sqlalchemy.SESSIONS` checks that the names still exist.
 """
 
 import sys
-from typing import Final, Protocol
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Protocol
 
-from sqlalchemy import util
+from sqlalchemy import Connection, CursorResult, Engine, PoolProxiedConnection, util
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util.concurrency import in_greenlet
 
 _REPLACED_METHODS: Final = ("_autobegin_t", "_close_impl")
+_OWN_PACKAGES: Final = ("sqlalchemy", "streamfw", "streamfw_postgres")  # they report what they send
+
+
+class WorkRecorder(Protocol):
+    """Learns what is done on a `RecordedConnection`."""
+
+    def record_statement(self, sql: str, result: CursorResult[Any]) -> None: ...
+
+    def record_write(self) -> None: ...
+
+    def record_other_work(self) -> None: ...
+
+
+class RecordedConnection(Connection):
+    """A connection that reports its work while it has a `recorder`."""
+
+    recorder: WorkRecorder | None = None
+    _is_executing = False
+
+    @property
+    def connection(self) -> PoolProxiedConnection:
+        """The pooled connection. If the program takes it, that counts as a write, because its statements are unseen.
+
+        A listener of a statement, such as a tracer, may look at it.
+        """
+        if self.recorder is not None and not self._is_executing:
+            package = (sys._getframemodulename(1) or "").partition(".")[0]  # `get_raw_connection()` leaves no frame
+            if package not in _OWN_PACKAGES:
+                self.recorder.record_write()
+        return super().connection
+
+    async def for_store[T](self, work: Callable[[], Awaitable[T]], writes: bool) -> T:
+        """Run statements of the store, such as a publish. `CallerConnection.run` finds this method by its name."""
+        if writes and self.recorder is not None:
+            self.recorder.record_write()
+        return await work()
+
+    def _execute_context(self, dialect: Any, constructor: Any, statement: Any, *args: Any, **kwargs: Any) -> Any:
+        self._is_executing = True
+        try:
+            result = super()._execute_context(dialect, constructor, statement, *args, **kwargs)
+        except BaseException:
+            if self.recorder is not None:
+                self.recorder.record_other_work()
+            raise
+        finally:
+            self._is_executing = False
+        if self.recorder is not None:
+            self.recorder.record_statement(str(statement), result)
+        return result
 
 
 class TransactionObserver(Protocol):
-    """Is called before the outermost transaction of a session ends."""
+    """Is called before the outermost transaction of a session takes its connection, and before it ends."""
+
+    def before_connect(self) -> None: ...
 
     def before_commit(self) -> None:
         """The session is flushed, and its ``after_commit`` listeners are about to run."""
@@ -29,6 +82,11 @@ class _ObservedTransaction(SessionTransaction):
     """The outermost transaction of a session. Its rollback does not reach the connection."""
 
     observer: TransactionObserver
+
+    def _connection_for_bind(self, bind: Engine | Connection, execution_options: Any) -> Connection:
+        if not self._connections:
+            self.observer.before_connect()
+        return super()._connection_for_bind(bind, execution_options)
 
     def commit(self, _to_root: bool = False) -> None:
         if self._state.name != "PREPARED":

@@ -37,7 +37,7 @@ def publish(sql, queue, body):
 
 
 def is_empty(sql, queue):
-    waiting = "select from streamfw.message m join streamfw.consumer c on c.id = consumer where queue = %s"
+    waiting = "select from (streamfw.message join streamfw.consumer c on c.id = consumer) where queue = %s"
     return not sql.execute(waiting, [queue]).fetchall()
 
 

@@ -99,8 +99,8 @@ async def test_a_listener_of_one_session_is_refused_at_each_commit(site, blockin
 
 
 def test_a_choice_that_cannot_be_honoured_is_refused():
-    with pytest.raises(ValueError, match="pass join=True"):
-        Sessions(sessionmaker(), delay_listeners=True)
+    with pytest.raises(TypeError, match="takes an async_sessionmaker or a sessionmaker"):
+        Sessions(join=True, delay_listeners=True)
     with pytest.raises(TypeError, match="True or False, not 'false'"):
         Sessions(sessionmaker(), join=True, delay_listeners="false")
 

@@ -5,7 +5,7 @@ import sqlite3
 import time
 from contextlib import closing, suppress
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 from sqlalchemy import create_engine, event
@@ -15,6 +15,7 @@ from streamfw import App, Drop, SharedCommit
 from streamfw.contracts.store.commit_filter import without_commits
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
+from streamfw.orm.sqlalchemy import Sessions
 from tests.helpers import eventually
 from tests.services.proxy import Proxy
 
@@ -299,14 +300,18 @@ async def test_a_publish_leaves_the_session_as_it_was(site):
 
 
 @on("sqlite")
-@pytest.mark.parametrize("moment", ["after_begin", "after_flush", "before_commit", "after_commit"])
-async def test_a_listener_of_the_session_may_publish(site, moment):
+@pytest.mark.parametrize(
+    ("moment", "delay"), [*product(["after_begin", "after_flush", "before_commit", "after_commit"], [False, True])]
+)
+async def test_a_listener_of_the_session_may_publish(site, moment, delay):
     async def work(n, access):
         event.listen(access.db, moment, lambda *_: access.sold.publish(n), once=True)
         await access.write(n)
         access.db.commit()
 
-    await handled(site, "session", work, [1], attempts=1)
+    async with site.subscriber("session", work, own_engine=False, attempts=1) as (handler, _):
+        options = [Sessions(delay_listeners=delay)]
+        await site.handled(App(handler, name="default", broker=site.with_options(), components=options), [1])
     assert site.sales() == site.waiting("sold") == [1]
 
 
@@ -332,9 +337,11 @@ async def test_a_session_that_its_handler_closes_leaves_no_event_without_its_row
         async with access.db:
             await access.write(n)
             await access.publish(n)
+            if n == 2:
+                await access.db.commit()
 
-    await handled(site, "async session", work, [1], attempts=1)
-    assert site.sales() == site.waiting("sold") == [1]
+    await handled(site, "async session", work, [1, 2], attempts=1)
+    assert (site.sales(), site.waiting("sold"), site.waiting("orders.dead")) == ([2], [2], [1])
 
 
 @pytest.mark.sampled

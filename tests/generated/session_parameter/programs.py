@@ -71,7 +71,7 @@ def _take(step, session, first, number, publish):
             elif item is not None:
                 item.stock += number if step == "change" else 0
         case "function" if session.bind.dialect.name != "sqlite":
-            session.execute(text("select store(:n)"), {"n": number})
+            session.execute(text("select put(:n)"), {"n": number})
         case "insert" | "function":
             session.execute(text("/* new */ insert into item values (:n, 0)"), {"n": number})
         case "raw":
