@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, sessionmaker
 
-from streamfw import App, subscriber
+from streamfw import App, outside_transaction, subscriber
 from streamfw.brokerkit.sql.rows import SqlRows
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw.unit_of_work.conflicts import is_conflict
@@ -57,8 +57,9 @@ async def test_a_request_with_an_old_snapshot_keeps_its_writes_and_its_switch(my
             session.execute(text("select * from sale"))  # the snapshot
             async with App(handle, name="default", broker=url).running():
                 await eventually(taken.is_set)
-                await web.publish_unique("a", 2, "other")
-                await web.publish("new", 1)
+                with outside_transaction():
+                    await web.publish_unique("a", 2, "other")
+                    await web.publish("new", 1)
                 for name, key in (("a", "key"), ("a", "other"), ("new", "key")):
                     await web.publish_unique(name, 3, key, using=session)
                 after = session.execute(SWITCH).all()
