@@ -38,9 +38,7 @@ SESSIONS: Final = PrivateParts(
     "a session cannot share the transaction of a message",
     {
         "sqlalchemy.engine:Connection": "_commit_impl _rollback_impl _execute_context _handle_dbapi_exception",
-        "sqlalchemy.orm:SessionTransaction": "_connection_for_bind _connections _prepare_impl _state",
-        "sqlalchemy.orm:Session": "_autobegin_t _close_impl _is_clean _transaction",
-        "sqlalchemy.util.concurrency": "in_greenlet",
+        "sqlalchemy.orm:SessionTransaction": "_prepare_impl _state",
         "sqlalchemy.orm.session:SessionTransactionState": "DEACTIVE",
         "sqlalchemy.sql.compiler:SQLCompiler": "binds",
     },
@@ -68,6 +66,7 @@ JOINING: Final = PrivateParts(
         "sqlalchemy.event.base:_Dispatch": "_join",
         "sqlalchemy.orm:InstanceState": "_expire _modified_event callables",
         "sqlalchemy.orm:Session": f"_new {_ENTRY_METHODS}",
+        "sqlalchemy.orm:SessionTransaction": "_connection_for_bind _connections",
     },
 )
 STREAMS: Final = PrivateParts(

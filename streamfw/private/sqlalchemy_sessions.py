@@ -1,7 +1,7 @@
 """The undocumented parts of SQLAlchemy that tell what a handler's session does, and when its transaction ends.
 
 SQLAlchemy's events come too late for the ends. By then, a rollback has reached the connection, and a close has dropped
-the unflushed objects. `private.sqlalchemy.SESSIONS` checks that the names still exist.
+the unflushed objects. `SESSION_PARAMETER` checks that the names still exist.
 """
 
 import sys
@@ -12,6 +12,18 @@ from sqlalchemy import Connection, CursorResult, Engine, PoolProxiedConnection, 
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util.concurrency import in_greenlet
 
+from . import PrivateParts
+
+SESSION_PARAMETER: Final = PrivateParts(
+    "SQLAlchemy",
+    "2.1.11",
+    "a handler cannot take a session as a parameter",
+    {
+        "sqlalchemy.engine:Connection": "_execute_context",
+        "sqlalchemy.orm:Session": "_autobegin_t _close_impl _is_clean _transaction",
+        "sqlalchemy.orm:SessionTransaction": "_connection_for_bind _connections _prepare_impl _state",
+    },
+)
 _REPLACED_METHODS: Final = ("_autobegin_t", "_close_impl")
 _OWN_PACKAGES: Final = ("sqlalchemy", "streamfw", "streamfw_postgres")  # they report what they send
 

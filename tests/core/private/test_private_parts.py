@@ -25,8 +25,8 @@ from tests.core.package.test_imports import files
 
 # Private names of Python itself. `make newest` runs on each new version of it.
 OF_PYTHON = """_args _args_from_interpreter_flags _asdict _callback _clock_resolution _current_frames _exit
-_field_defaults _fields _fut_waiter _get_running_loop _getframe _is_protocol _make _register_atexit _replace _scheduled
-_set_running_loop"""
+_field_defaults _fields _fut_waiter _get_running_loop _getframe _getframemodulename _is_protocol _make
+_register_atexit _replace _scheduled _set_running_loop"""
 # These libraries have an upper bound, and their names are on the path of each message. So their packages use them
 # anywhere. The names of other libraries are used only where they are listed.
 BOUNDED = ("asyncpg", "asyncmy", "aiokafka", "aiormq", "rstream")
