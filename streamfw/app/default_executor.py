@@ -27,6 +27,7 @@ class DefaultExecutor(ThreadPoolExecutor):
         # A look-up of a host has no effect, and may hang for long.
         if worker is None or function in (socket.getaddrinfo, socket.getnameinfo):
             return super().submit(function, *args, **kwargs)
+        worker.record_executor_use()
         future = _HandlerFuture[T](worker)
         super().submit(copy_context().run, future.run, partial(function, *args, **kwargs))
         return future

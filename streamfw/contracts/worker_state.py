@@ -151,6 +151,7 @@ class WorkerState:
     """
 
     task: WorkerTask
+    uses_executor = False  # whether one of its handlers has ever used the default executor
     _prune_at = _MIN_PRUNED  # the length at which `coroutines` is pruned
     _pruning: Final = threading.Lock()  # shared by all workers, because pruning is rare
 
@@ -280,6 +281,10 @@ class WorkerState:
                 self.coroutines[:count] = [older for older in self.coroutines[:count] if older[0].cr_frame]
                 self._prune_at = max(_MIN_PRUNED, 2 * len(self.coroutines))
         self.coroutines.append(coroutine)
+
+    def record_executor_use(self) -> None:
+        """Record that a handler has given a function to the default executor."""
+        self.uses_executor = True
 
     def record_cancelled_thread(self, thread: ExecutorCall) -> None:
         """Record a thread that goes on although the wait for it was cancelled, if the current call is cancelled."""

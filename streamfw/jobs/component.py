@@ -239,7 +239,7 @@ class Jobs(Component):
 
         `using`: your transaction, as in `App.publish`. The cancellation then takes effect when that transaction
         commits, and a rollback undoes it. In a transactional handler, it joins the handler's transaction by itself,
-        except if the handler cancels its own job or set.
+        but no rollback undoes the cancellation of the handler's own job or set.
         """
         return await self._with_keeper(lambda keeper: keeper.cancel_for_caller(id_text(id), using), using)
 

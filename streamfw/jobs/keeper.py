@@ -24,6 +24,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Final
+from weakref import WeakSet
 
 import msgspec
 
@@ -31,6 +32,7 @@ from streamfw.broker import Delivery, Health
 from streamfw.component import Component, RunningApp
 from streamfw.contracts.optional import Contract
 from streamfw.contracts.store.jobs import OPEN, JobState, JobStore
+from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.contracts.supervisor import DONE, StepResult, supervisor_of
 from streamfw.contracts.worker_state import CANCELLED_BY_JOB, CURRENT_WORKER, WorkerState
 from streamfw.errors import BrokerError, PublishError
@@ -135,6 +137,7 @@ class JobMonitor(Component):
         # The cancelled handler calls that have not returned yet. A call is identified by its `Progress`. The value is
         # when it was last cancelled, and whether it was cancelled more than once.
         self._cancelled_calls: dict[Progress, tuple[float, bool]] = {}
+        self._cancelling_units: WeakSet[UnitOfWork] = WeakSet()  # the handlers' transactions that have cancelled a job
         self.loop: asyncio.AbstractEventLoop | None = None  # set while the app runs
         self._tasks = supervisor_of(self)  # runs the background tasks
         # For each background step, by its description: its current failure, which health reports.
@@ -215,14 +218,18 @@ class JobMonitor(Component):
         """Cancel a job or a set in the transaction of `using`, in that of the calling handler, or else at once."""
         unit = CURRENT_UNIT.get(None)
         if using is None and unit is not None and is_handler_running(unit):
-            # A cancelled job commits nothing, so its transaction would undo the cancellation.
-            if _is_own_job_or_set(id):
+            # A cancelled job commits nothing, so its own cancellation must outlast its transaction. That happens at
+            # once, unless an earlier cancellation has locked records in the transaction.
+            is_own = await self._is_own_job_or_set(id)
+            if is_own and unit not in self._cancelling_units:
                 return await self.cancel(id)
             if unit.belongs_to(self.sender.connection):
+                self._cancelling_units.add(unit)
                 await unit.join()
                 was_open = await self.ledger_of(current_transaction(), writes=True).cancel(id)
                 if was_open:
-                    await add_step(partial(self._follow_cancellation, id))
+                    otherwise = partial(self._cancel_again, id) if is_own else None
+                    await add_step(partial(self._follow_cancellation, id), otherwise)
                 return was_open
 
         self.sender.paths[self.sender.store].note_write("a call of jobs.cancel", using)
@@ -234,15 +241,28 @@ class JobMonitor(Component):
         """Cancel a job or a set at once, as `Jobs.cancel` describes."""
         if not await self.ledger.cancel(id):
             return False
-
-        # On SQLite, the cancellation was part of the handler's transaction, so a rollback has undone it.
-        async def cancel_again() -> None:
-            await self.ledger.cancel(id)
-            await self._follow_cancellation(id)
-
-        # Inside a handler's transaction, a step runs after the commit or the rollback. Outside of one, it runs now.
-        await add_step(partial(self._follow_cancellation, id), otherwise=cancel_again)
+        # Inside a handler's transaction, a step runs after the commit or the rollback. Outside of one, it runs now. On
+        # SQLite, the cancellation was part of that transaction, so a rollback has undone it.
+        await add_step(partial(self._follow_cancellation, id), otherwise=partial(self._cancel_again, id))
         return True
+
+    async def _is_own_job_or_set(self, id: str) -> bool:
+        """Return whether the calling handler works on this job, or on a member or the final message of this set."""
+        worker = CURRENT_WORKER.get(None)
+        message_ids = () if worker is None else worker.message_ids
+        own_ids = [
+            own_id for own_id in message_ids if (job := self.attempts.get(key_of(own_id))) and job.slot is worker
+        ]
+        if id in own_ids:
+            return True
+        if not any(own_id.rpartition(".")[0] == id for own_id in own_ids):
+            return False
+        records = jobs_and_sets(await self.ledger.records.read([key_of(id)]))
+        return isinstance(records.get(key_of(id)), SetRecord)
+
+    async def _cancel_again(self, id: str) -> None:
+        await self.ledger.cancel(id)
+        await self._follow_cancellation(id)
 
     async def _follow_cancellation(self, id: str) -> None:
         """Cancel a job's handlers in this process, and send the final message of a set that is now complete."""
@@ -420,9 +440,3 @@ def _is_running(attempt: Attempt) -> bool:
     """Return whether a handler runs, and does not wait for a thread, a process or its transaction."""
     # The worker's clock is stopped during such a wait, and `started_at` is then infinite.
     return attempt.returned is None and attempt.slot.started_at < math.inf
-
-
-def _is_own_job_or_set(id: str) -> bool:
-    """Return whether the calling handler works on this job, or on a member or the final message of this set."""
-    worker = CURRENT_WORKER.get(None)
-    return worker is not None and any(id in (own_id, own_id.rpartition(".")[0]) for own_id in worker.message_ids)

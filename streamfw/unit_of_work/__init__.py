@@ -212,6 +212,14 @@ async def refusals(unit: UnitOfWork, messages: Sequence[Outgoing]) -> list[Publi
 
 
 def too_late(messages: Sequence[Outgoing]) -> list[PublishError | None]:
-    """Return one error per message that a task publishes after the transaction of its handler has ended."""
-    reason = "the transaction of the handler that started this task is over: await the task before the handler returns"
+    """Return one error per message that a task publishes after the transaction of its handler has ended.
+
+    It is logged too, because probably nobody awaits that task.
+    """
+    reason = (
+        "the transaction of the handler that started this task or thread is over: await it before the handler returns, "
+        "or start it inside `with streamfw.outside_transaction():`"
+    )
+    for name in {message.name for message in messages}:
+        logger.warning("a publish to %r is refused, because %s", name, reason)
     return [Rejected(reason, name=message.name, message_id=message.message_id) for message in messages]

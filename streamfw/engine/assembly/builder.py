@@ -22,6 +22,7 @@ from streamfw.vocabulary.schedule import Schedule
 
 from .built_app import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
 from .checks.app_name import missing_name_refusals
+from .checks.escaping_results import refuse_escaping_results
 from .checks.payload_types import refuse_misfits
 from .findings import Findings
 from .resources.components import component_uses, components_among
@@ -108,6 +109,7 @@ class AppBuilder:
         _record_routes(services, subscribers, findings)
         app_publishers = [publisher for publisher in publisher_builder.publishers if publisher in publishers]
         refuse_misfits(services.app, subscribers, app_publishers, services.tables, findings)
+        refuse_escaping_results(services, subscribers, findings)
 
         self._tables_in_doubt = services.tables.in_doubt
         # Nothing below runs for an app with mistakes.

@@ -130,7 +130,7 @@ def catch_refusals(call: Call) -> Call:
         try:
             result = await call(message)
         except BaseException as error:
-            if worker.coroutines or worker.cancelled_threads:
+            if worker.coroutines or worker.stop_reasons:
                 await finish_work(worker, error)
             # After a refusal, any error becomes `NotYet`, except a cancellation and an error that ends the app.
             if (
@@ -142,7 +142,7 @@ def catch_refusals(call: Call) -> Call:
             return NotYet(0.0)
         finally:
             worker.mark_handling()  # A refused call keeps the phase "refused".
-        if worker.coroutines or worker.cancelled_threads:
+        if worker.coroutines or worker.stop_reasons:
             await finish_work(worker, result)
         return NotYet(0.0) if worker.phase == "refused" else result
 

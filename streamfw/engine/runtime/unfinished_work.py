@@ -2,7 +2,7 @@
 
 `WorkerState.coroutines` and `WorkerState.cancelled_threads` record that work. `finish_work` runs just outside the
 middleware, so before a commit, and before a limit or the message's key is released. For a subscriber without layers,
-the worker calls it.
+the worker calls it. A transaction is rolled back before the wait for a thread, which may itself wait for a lock.
 """
 
 import asyncio
@@ -11,8 +11,9 @@ from contextlib import suppress
 
 from anyio import CancelScope
 
-from streamfw.contracts.worker_state import ExecutorCall, WorkerState
+from streamfw.contracts.worker_state import WorkerState
 from streamfw.outcome import Ack
+from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.vocabulary.missing_awaits import refuse_dropped_calls
 
 logger = logging.getLogger("streamfw")
@@ -25,18 +26,28 @@ async def finish_work(worker: WorkerState, result: object) -> None:
     """
     if isinstance(result, GeneratorExit):  # The worker's coroutine is being closed, and can await nothing.
         return
-    if worker.cancelled_threads and worker.stop_reasons:  # A handler's own `asyncio.timeout` leaves no such reason.
-        await _wait_for_threads(worker, worker.cancelled_threads)
+    if worker.stop_reasons and CURRENT_UNIT.get(None) is None:  # A handler's own `asyncio.timeout` leaves no reason.
+        await wait_for_threads(worker)
 
     coroutines = worker.coroutines
     worker.coroutines = []
-    has_failed = isinstance(result, BaseException) and not isinstance(result, Ack)
-    if not has_failed and worker.phase != "committing":  # A failure after the commit would repeat committed work.
+    if isinstance(result, BaseException) and not isinstance(result, Ack):
+        return
+    try:
         refuse_dropped_calls(coroutines)
+    except TypeError as error:
+        if worker.phase != "committing":
+            raise
+        logger.error("%s: after the commit: %s", worker.subscriber, error)  # A failure would repeat committed work.
 
 
-async def _wait_for_threads(worker: WorkerState, calls: list[ExecutorCall]) -> None:
-    """Wait as for the thread of a `def` handler, whatever cancels this task meanwhile."""
+async def wait_for_threads(worker: WorkerState) -> None:
+    """Wait for the threads of a cancelled call, as for that of a `def` handler, even if it is cancelled again."""
+    if not worker.uses_executor:
+        return
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(0)  # asgiref raises before its cancellation has reached the executor.
+    calls = worker.cancelled_threads
     if all(call.future.done() for call in calls):
         return
     if not worker.is_drained:  # The drain has a warning of its own.

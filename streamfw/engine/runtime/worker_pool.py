@@ -180,7 +180,7 @@ class WorkerPool:
                     result = await self.call(message)
                 except BaseException as error:
                     result = self.result_of_error(worker, error)
-                if worker.coroutines or worker.cancelled_threads:
+                if worker.coroutines or worker.stop_reasons:
                     result = await self._finish_work(worker, result)
                 outcome = ACK if result is None else self._decide(worker, message, snapshot, result)
                 self._settle_one(worker, message, outcome)

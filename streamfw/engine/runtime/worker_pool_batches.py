@@ -328,7 +328,7 @@ class BatchWorkerPool(WorkerPool):
             result = await self.call(batch)
         except BaseException as error:
             result = self.result_of_error(worker, error)
-        if worker.coroutines or worker.cancelled_threads:
+        if worker.coroutines or worker.stop_reasons:
             result = await self._finish_work(worker, result)
         # If the worker's coroutine is being closed, it no longer runs in its own context, and the reset would fail.
         if not worker.stop_reasons:
