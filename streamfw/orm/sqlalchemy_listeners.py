@@ -31,10 +31,10 @@ Listener: TypeAlias = Callable[[Session], object]
 _Collection: TypeAlias = list[object] | set[object] | dict[object, object]
 _COLLECTIONS: Final = (list, set, dict)
 _UNDECIDED: Final = (
-    "choose when the after_commit listener {} runs, because a session's commit() in a transactional handler stores "
-    "nothing yet. If it must wait for the real commit, as for sending mail, pass delay_listeners=True to Sessions. If "
-    "it must keep its order with the other listeners, as for tracking files, pass delay_listeners=False. In an app "
-    "without a sessionmaker, write App(components=[Sessions(delay_listeners=..)])"
+    "choose when the after_commit listener {} runs, because commit() and begin_nested() in a transactional handler "
+    "store nothing yet. If it must wait for the real commit, as for sending mail, pass delay_listeners=True to "
+    "Sessions. If it must keep its order with the other listeners, as for tracking files, pass delay_listeners=False. "
+    "In an app without a sessionmaker, write App(components=[Sessions(delay_listeners=..)])"
 )
 
 

@@ -291,8 +291,7 @@ class SessionLoan(Loan):
         if self._parameter is None or unit is None or unit.connection is None:
             return
         if connection is unit.connection:
-            self._parameter.has_raw_connection = True
-            self._parameter.record_write()
+            self._parameter.record_raw_connection()
 
     async def join(self, for_step: bool = False) -> None:
         """Record a publish or a step, which a rollback of the session would undo. See `Loan.join`."""

@@ -4,7 +4,8 @@ That session works in the transaction of the message. Its ``commit()`` only flus
 alone. A plain session would discard its *uncommitted work* at a rollback or a close. If there is some, the whole
 transaction is rolled back instead, and the attempt fails. If there is none, both are harmless.
 
-The session's own commit is not real, so its ``after_commit`` listeners follow ``delay_listeners`` of `Sessions`.
+SQLAlchemy calls the ``after_commit`` listeners at the session's own commit, and at the end of ``begin_nested()``.
+Neither stores anything, so those listeners follow ``delay_listeners`` of `Sessions`.
 """
 
 import sys
@@ -18,7 +19,12 @@ from streamfw.contracts.store.watch import StatementWatch
 from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.private.sqlalchemy import partly_undone_error
 from streamfw.private.sqlalchemy_events import has_unflushed
-from streamfw.private.sqlalchemy_sessions import handled_exception, observe_transactions, stop_observing
+from streamfw.private.sqlalchemy_sessions import (
+    handled_exception,
+    observe_savepoint,
+    observe_transactions,
+    stop_observing,
+)
 from streamfw.unit_of_work import refuse_effect
 
 from .sqlalchemy_functions import effect_with_functions, has_changed_nothing
@@ -38,7 +44,6 @@ class SessionParameter:
     - `delay_listeners`: see `Sessions`.
     - `delayed_commits`: for each commit whose listeners wait, a function that calls them, and a function that tells
       whether that commit still stands.
-    - `has_raw_connection`: the handler has the driver's connection, and can write unseen at any time.
     """
 
     def __init__(
@@ -51,7 +56,7 @@ class SessionParameter:
         self._delay_listeners = delay_listeners
         self._listeners: DelayedListeners | None = None
         self.delayed_commits: list[tuple[Callable[[bool], None], Callable[[], bool]]] = []
-        self.has_raw_connection = False
+        self._has_raw_connection = False
         # The uncommitted statements that may do more than read, each with the number of a use of `watch`.
         self._uncommitted: dict[ParsedStatement, int] = {}
         self._earlier_exception = sys.exception()  # as when middleware repeats a call in an `except` block
@@ -70,6 +75,7 @@ class SessionParameter:
         """Replace ``begin()``, to send a savepoint at once. SQLAlchemy would send it with its own next statement."""
         transaction = type(self.session).begin(self.session, nested=nested)
         if nested:
+            observe_savepoint(transaction, self)
             self.session.connection()
         return transaction
 
@@ -94,8 +100,17 @@ class SessionParameter:
             self._record(ParsedStatement("", Effect.READ, statement.calls), self._watch.uses - 1)
 
     def record_write(self) -> None:
-        """Record a publish with ``using=session``, or a use of the driver's connection."""
+        """Record a publish with ``using=session``."""
         self._record(_UNSEEN_WRITE, self._watch.new_use())
+
+    def record_raw_connection(self) -> None:
+        """Record that the handler takes the driver's connection. That counts as a write.
+
+        It may write there after a commit too, so no later rollback is harmless. A close after a commit stays harmless,
+        because it is the usual end of a unit of work.
+        """
+        self._has_raw_connection = True
+        self.record_write()
 
     def record_other_work(self) -> None:
         """Record a publish, a step or a failed statement. Only a rollback of the session would undo that."""
@@ -127,13 +142,14 @@ class SessionParameter:
         if not self._transaction.is_active:
             raise partly_undone_error()
 
-    def before_commit(self) -> None:
+    def before_commit(self, is_savepoint: bool) -> None:
         """Keep the work so far, and delay the listeners or refuse them."""
         if self._delay_listeners is not False and self.session.dispatch.after_commit:
             self._listeners = self._listeners or DelayedListeners(self._delay_listeners)
             if (call_listeners := self._listeners.withhold(self.session, 0, refuse_effect)) is not None:
                 self.delayed_commits.append((call_listeners, self._watch.point()))
-        self._uncommitted.clear()
+        if not is_savepoint:
+            self._uncommitted.clear()
 
     def before_rollback(self) -> None:
         """Fail the attempt if the rollback has something to undo, or if it answers an exception."""
@@ -141,7 +157,7 @@ class SessionParameter:
         follows_error = (
             error is not None and error is not self._earlier_exception and not isinstance(error, MAY_SUCCEED)
         )
-        if follows_error or self.has_raw_connection or self._has_uncommitted(Effect.STATE):
+        if follows_error or self._has_raw_connection or self._has_uncommitted(Effect.STATE):
             self._roll_back()
         self._uncommitted.clear()
 

@@ -35,6 +35,8 @@ class WorkRecorder(Protocol):
 
     def record_write(self) -> None: ...
 
+    def record_raw_connection(self) -> None: ...
+
     def record_other_work(self) -> None: ...
 
 
@@ -46,14 +48,14 @@ class RecordedConnection(Connection):
 
     @property
     def connection(self) -> PoolProxiedConnection:
-        """The pooled connection. If the program takes it, that counts as a write, because its statements are unseen.
+        """The pooled connection. If the program takes it, that is recorded, because its statements are unseen.
 
         A listener of a statement, such as a tracer, may look at it.
         """
         if self.recorder is not None and not self._is_executing:
             package = (sys._getframemodulename(1) or "").partition(".")[0]  # `get_raw_connection()` leaves no frame
             if package not in _OWN_PACKAGES:
-                self.recorder.record_write()
+                self.recorder.record_raw_connection()
         return super().connection
 
     async def for_store[T](self, work: Callable[[], Awaitable[T]], writes: bool) -> T:
@@ -82,29 +84,31 @@ class TransactionObserver(Protocol):
 
     def before_connect(self) -> None: ...
 
-    def before_commit(self) -> None:
-        """The session is flushed, and its ``after_commit`` listeners are about to run."""
+    def before_commit(self, is_savepoint: bool) -> None:
+        """The session is flushed, and its ``after_commit`` listeners are about to run. They do so for savepoints too."""
 
     def before_rollback(self) -> None: ...
 
     def before_close(self) -> None: ...
 
 
-class _ObservedTransaction(SessionTransaction):
-    """The outermost transaction of a session. Its rollback does not reach the connection."""
-
+class _ObservedSavepoint(SessionTransaction):
     observer: TransactionObserver
+
+    def commit(self, _to_root: bool = False) -> None:
+        if self._state.name != "PREPARED":
+            self._prepare_impl()
+        self.observer.before_commit(is_savepoint=self.nested)
+        super().commit(_to_root)
+
+
+class _ObservedTransaction(_ObservedSavepoint):
+    """The outermost transaction of a session. Its rollback does not reach the connection."""
 
     def _connection_for_bind(self, bind: Engine | Connection, execution_options: Any) -> Connection:
         if not self._connections:
             self.observer.before_connect()
         return super()._connection_for_bind(bind, execution_options)
-
-    def commit(self, _to_root: bool = False) -> None:
-        if self._state.name != "PREPARED":
-            self._prepare_impl()
-        self.observer.before_commit()
-        super().commit(_to_root)
 
     def rollback(self, _capture_exception: bool = False, _to_root: bool = False) -> None:
         self.observer.before_rollback()
@@ -133,6 +137,12 @@ def observe_transactions(session: Session, observer: TransactionObserver) -> Non
         type(session)._close_impl(session, invalidate, is_reset)
 
     vars(session).update(zip(_REPLACED_METHODS, (begin, close), strict=True))
+
+
+def observe_savepoint(savepoint: SessionTransaction, observer: TransactionObserver) -> None:
+    """Report the commit of a nested transaction."""
+    savepoint.__class__ = _ObservedSavepoint
+    vars(savepoint)["observer"] = observer
 
 
 def stop_observing(session: Session) -> None:

@@ -58,9 +58,10 @@ def test_the_session_is_never_partly_undone(project, sql):
     ("delay", "mails", "accounts"),
     [("", [], 2), ("yes", ["eve", "eve's savings"], 4), ("no", ["eve", "eve", "eve", "eve's savings"], 4)],
 )
-def test_the_app_chooses_when_listeners_run(project, sql, delay, mails, accounts):
+@pytest.mark.parametrize("end", ["commit", "savepoint"])
+def test_the_app_chooses_when_listeners_run(project, sql, end, delay, mails, accounts):
     publish(sql, "open", "eve")
-    worker = project.start("streamfw", "run", "mails:app", DELAY=delay)
+    worker = project.start("streamfw", "run", "mails:app", DELAY=delay, END=end)
     worker.until(lambda: len(balances(sql)) > 2 or not is_empty(sql, "open.dead"))
     assert worker.stop().splitlines() == [f"welcome, {name}" for name in mails]
     assert len(balances(sql)) == accounts

@@ -60,6 +60,23 @@ async def test_the_order_of_listeners_is_chosen(site, blocking_maker, delays):
     assert heard == (["commit", "rollback"] if delays is False else ["rollback", "commit"]) * 2
 
 
+@on("sqlite")
+async def test_the_end_of_a_savepoint_calls_no_listener_early(site, blocking_maker):
+    mails = []
+
+    @subscriber("orders", transactional=True, attempts=1)
+    def handler(n: int):
+        with blocking_maker.begin() as session, session.begin_nested():
+            session.add(Sale(id=n))
+            session.info["mails"] = [n]
+        assert n == 2
+
+    event.listen(blocking_maker, "after_commit", lambda session: mails.extend(session.info.pop("mails", [])))
+    components = [Sessions(blocking_maker, join=True, delay_listeners=True)]
+    await site.handled(App(handler, name="default", broker=site.url, components=components), [1, 2])
+    assert mails == site.sales() == [2]
+
+
 def keep_files(session): ...
 
 

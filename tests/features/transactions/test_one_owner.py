@@ -316,6 +316,18 @@ async def test_a_listener_of_the_session_may_publish(site, moment, delay):
 
 
 @on("sqlite")
+async def test_a_rollback_fails_after_a_write_on_a_raw_connection_from_before_the_commit(site):
+    async def work(n, access):
+        raw = access.db.connection().connection
+        access.db.commit()
+        raw.cursor().execute(f"insert into sale values ({n})")
+        access.db.rollback()
+
+    await handled(site, "session", work, [1], attempts=1)
+    assert (site.sales(), site.waiting("orders.dead")) == ([], [1])
+
+
+@on("sqlite")
 async def test_a_rollback_without_statements_takes_the_publishes_along(site):
     async def work(n, access):
         if n == 1:

@@ -39,8 +39,8 @@ def generated(seed, n):
 def may_fail(steps):
     """Return whether the manual lets the attempt fail: a rollback or a close has something to discard."""
     uncommitted = set()
-    for step in steps:
-        if step in _AFTER_ERRORS:
+    for index, step in enumerate(steps):
+        if step in _AFTER_ERRORS or ("rollback" in step and "raw" in steps[:index]):
             return True
         if step in ("commit", "begin"):
             uncommitted.clear()

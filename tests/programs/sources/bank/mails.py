@@ -1,4 +1,4 @@
-"""A handler commits its session, whose listener sends mail. Its first two attempts then fail."""
+"""A handler commits its session or a savepoint, whose listener sends mail. Its first two attempts then fail."""
 
 import os
 from typing import Annotated
@@ -24,8 +24,12 @@ def send_mail(session):
 
 @subscriber("open", transactional=True, attempts=3, backoff=Backoff(first=0.01, max=0.01))
 def open_accounts(name: str, session: Session, attempt: Annotated[int, Attempt]) -> None:
-    session.add(Account(id=name, balance=0))
-    session.commit()
+    if os.environ["END"] == "savepoint":
+        with session.begin_nested():
+            session.add(Account(id=name, balance=0))
+    else:
+        session.add(Account(id=name, balance=0))
+        session.commit()
     if attempt < 3:
         raise ConnectionError("the bank is down")
     session.add(Account(id=f"{name}'s savings", balance=0))

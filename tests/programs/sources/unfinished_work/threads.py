@@ -7,8 +7,9 @@ from contextlib import suppress
 from asgiref.sync import sync_to_async
 from sqlalchemy import create_engine, text
 
-from streamfw import App, Message, after_commit, current_connection, outside_transaction, subscriber
+from streamfw import App, Message, current_connection, outside_transaction, subscriber
 from streamfw.errors import BrokerRefused
+from streamfw.unit_of_work import after_commit
 
 engine = create_engine("postgresql+psycopg://")
 has_started = threading.Semaphore(0)
