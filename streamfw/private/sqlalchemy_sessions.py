@@ -85,7 +85,7 @@ class TransactionObserver(Protocol):
     def before_connect(self) -> None: ...
 
     def before_commit(self, is_savepoint: bool) -> None:
-        """The session is flushed, and its ``after_commit`` listeners are about to run. They do so for savepoints too."""
+        """The session is flushed, and its ``after_commit`` listeners are about to run, also for a savepoint."""
 
     def before_rollback(self) -> None: ...
 

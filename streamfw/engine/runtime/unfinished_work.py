@@ -12,7 +12,7 @@ from contextlib import suppress
 from anyio import CancelScope
 
 from streamfw.contracts.worker_state import WorkerState
-from streamfw.outcome import Ack
+from streamfw.outcome import SETTLED, Ack
 from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.vocabulary.missing_awaits import refuse_dropped_calls
 
@@ -31,7 +31,7 @@ async def finish_work(worker: WorkerState, result: object) -> None:
 
     coroutines = worker.coroutines
     worker.coroutines = []
-    if isinstance(result, BaseException) and not isinstance(result, Ack):
+    if isinstance(result, BaseException) and not isinstance(result, Ack) and result is not SETTLED:
         return
     try:
         refuse_dropped_calls(coroutines)
