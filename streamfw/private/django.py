@@ -50,7 +50,7 @@ CONNECTIONS: Final = PrivateParts(
 OUTSIDE_WRITES: Final = PrivateParts(
     "Django",
     _KNOWN_GOOD_VERSION,
-    "no warning tells of a write outside of a handler's transaction",
+    "a write or a publish that misses its transaction gets neither a refusal nor a warning",
     {_CONNECTION: "execute_wrappers"},
 )
 WRITE_LOCKS: Final = PrivateParts(

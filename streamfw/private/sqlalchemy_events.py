@@ -6,12 +6,12 @@ the names that are used here.
 
 from __future__ import annotations
 
-import sys
-import time
+import threading
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from sqlalchemy import Connection, Dialect
+from sqlalchemy import Connection, Dialect, RootTransaction
 from sqlalchemy.orm import Session, SessionTransaction
 
 from . import PrivateParts
@@ -19,38 +19,67 @@ from . import PrivateParts
 ESCAPES: Final = PrivateParts(
     "SQLAlchemy",
     "2.1.11",
-    "no warning tells of an effect outside of a transaction",
+    "a publish that misses its transaction gets no refusal, and may get no warning",
     {
+        "sqlalchemy.engine.default:DefaultDialect": "_has_events",
         "sqlalchemy.event.attr:_ClsLevelDispatch": "_clslevel",
+        "sqlalchemy.event.attr:_EmptyListener": "parent_listeners",
+        "sqlalchemy.event.attr:_ListenerCollection": "parent_listeners",
+        "sqlalchemy.event.base:_Dispatch": "_empty_listener_reg",
+        "sqlalchemy.event.registry": "_collection_to_key",
         "sqlalchemy.orm:Session": "_is_clean _new",
         "sqlalchemy.orm:SessionTransaction": "_connections",
     },
 )
+_adding_listener: Final = threading.Lock()
 
 
-def has_listeners(owner: type[Session | Dialect], event: str) -> bool:
-    """Return whether a class or one of its subclasses has a listener for `event`. Each sessionmaker is a subclass."""
-    by_class = getattr(owner.dispatch, event)._clslevel
-    return any(by_class.data.values())  # in a single C call, because other threads may add classes meanwhile
+def add_listener(owner: type[Session | Dialect], event: str, listener: Callable[..., None]) -> None:
+    """Add a listener to a class and its subclasses, unless they have it. It gets the event's raw arguments.
 
-
-def wait_for_dispatch() -> None:
-    """Wait until no other thread is just starting to iterate over the listeners of an event. Call it before adding a
-    listener.
-
-    Adding a listener would make that iteration fail, even if the event had no listeners. The wait is rare, and lasts at
-    most about 0.1 s.
+    ``event.listen`` appends to the deque of each class. If the event is being dispatched, in another thread or around
+    this call, SQLAlchemy then raises "deque mutated during iteration" into the program. So the deques are replaced.
     """
-    for _ in range(100):
-        frames = vars(sys)["_current_frames"]().values()
-        if not any(frame.f_code.co_qualname.endswith("Listener.__iter__") for frame in frames):
-            return
-        time.sleep(0.001)
+    from sqlalchemy.event import base, registry
+
+    by_class = getattr(owner.dispatch, event)._clslevel
+    if listener in by_class.get(owner, ()):
+        return
+    with _adding_listener:
+        by_class.setdefault(owner, deque())
+        replaced = {}  # It keeps the old deques alive, so that their ids stay unique.
+        for subclass, old in list(by_class.items()):
+            if isinstance(old, deque) and listener not in old:
+                by_class[subclass] = new = deque([*old, listener])
+                replaced[id(old)] = old, new
+
+        # Instances reach the deque through an object that their class shares, or through their own listeners.
+        shared = [by_event.get(event) for by_event in list(vars(base._Dispatch)["_empty_listener_reg"].values())]
+        for holder in shared + [reference() for reference in list(registry._collection_to_key)]:
+            if (pair := replaced.get(id(getattr(holder, "parent_listeners", None)))) is not None:
+                holder.parent_listeners = pair[1]
+        if issubclass(owner, Dialect):
+            owner._has_events = True  # as ``event.listen`` does
 
 
 def has_unflushed(session: Session) -> bool:
     """Return whether objects are new, changed or deleted. The public collections would copy all of them."""
     return not session._is_clean()
+
+
+def has_changes(session: Session) -> bool:
+    """Like `has_unflushed`, but without assignments that change no value. No other thread may be using the session."""
+    return has_unflushed(session) and bool(
+        session.new or session.deleted or any(map(session.is_modified, session.dirty))
+    )
+
+
+def controls_connection(transaction: SessionTransaction, connection: Connection) -> bool:
+    """Return whether a session has begun the open transaction of its connection, or would begin one."""
+    if (entry := transaction._connections.get(connection)) is None:
+        return not connection.in_transaction()
+    _, taken, will_commit, _ = entry
+    return will_commit and isinstance(taken, RootTransaction) and taken.is_active
 
 
 def connections_of(transaction: SessionTransaction) -> list[Connection]:

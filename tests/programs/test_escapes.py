@@ -45,6 +45,16 @@ async def test_views_on_sqlalchemy(project, sql, database):
 
 
 @pytest.mark.postgres
+def test_views_on_flask(project, sql):
+    project.add("forgotten_using")
+    sql.execute(SALE)
+
+    *endings, heard = project.run("python", "with_flask.py").splitlines()
+    assert endings == ["400", "409", "500", "refused"]
+    assert heard == "begin commit later statement"
+
+
+@pytest.mark.postgres
 async def test_views_on_django(project, sql, database):
     project.add("django_on_postgres")
     project.add("forgotten_using")

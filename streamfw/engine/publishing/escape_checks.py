@@ -20,6 +20,7 @@ from streamfw.orm.escapes import (
     is_database_of,
     is_handler_running,
     is_test_transaction,
+    open_transactions,
     refuse_escape,
     refuse_other_broker,
     warn_in_handler,
@@ -60,9 +61,9 @@ class EscapeChecks:
             using = None
         if using is None and unit is not None and (self._sinks.handler_unit() or self._is_tracked_in(unit, name)):
             return
-        # Only a handler's transaction has a database to compare with.
-        brokers = () if unit is None else (self._first_stop(caller_unit, message),)
-        self._check(f"a publish to {name!r}", using, self._destination.caller_database, *brokers)
+        if unit is not None or open_transactions():
+            first_stop = self._first_stop(caller_unit, message)
+            self._check(f"a publish to {name!r}", using, self._destination.caller_database, first_stop)
 
     def check_change(self, action: str, using: object) -> None:
         """Check the cancellation or rescheduling of a waiting message. Raises `BrokerRefused`."""
@@ -89,7 +90,9 @@ class EscapeChecks:
         unit = CURRENT_UNIT.get(None)
         if unit is None:
             if using is None:
-                check_effect(action, caller_database, self._can_join)
+                keys = self._destination.database_keys
+                target = UNKNOWN_DATABASE.union(*(keys.get(broker, ()) for broker in brokers))
+                check_effect(action, caller_database, self._can_join, target)
             return
         if not is_handler_running(unit):
             return

@@ -3,7 +3,6 @@
 import asyncio
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from multiprocessing import get_context
@@ -114,18 +113,14 @@ def interrupted_statement():
                 may_go_on.acquire(timeout=10)
             return listeners
 
-    def sleep(_):
-        may_go_on.release()
-        statement.result()
-
     event.listen(Engine, "handle_error", print)  # as Sentry does; each statement now looks for listeners
     attr._EmptyListener.__iter__ = _EmptyListener.__iter__
-    time.sleep = sleep
     may_go_on.acquire()
     with ThreadPoolExecutor() as threads:
         statement = threads.submit(select)
         has_stopped.wait()
         App().build()
+        may_go_on.release()
         statement.result()
 
 

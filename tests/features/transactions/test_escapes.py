@@ -6,11 +6,15 @@ The lines with a warning end in ``# escapes``. The refusals of writes are in `te
 import asyncio
 import inspect
 import re
+import sys
 from contextlib import closing, contextmanager, nullcontext
+from types import SimpleNamespace
 
 import pytest
+from django.db import IntegrityError as DjangoIntegrityError
 from django.db import connections, transaction
 from sqlalchemy import NullPool, create_engine, text
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
 from streamfw import App, outside_transaction, subscriber
@@ -148,7 +152,147 @@ async def test_sqlite_names_the_callers_own_lock(site):
     async with app.running(), maker_of(site) as maker, maker() as session:
         await session.execute(INSERT, {"n": 1})
         with outside_transaction(), pytest.raises(Exception, match="pass it as using="):
+            await asyncio.gather(app.publish("sold", 1))  # Another task waits, because the lock may be released.
+
+
+@on("sqlite")
+@on_purpose
+async def test_a_publish_does_not_wait_for_its_callers_lock(site, block):
+    alias = alias_of(site.url)
+
+    def refused():
+        return pytest.raises(BrokerRefused, match=r"(?m)one write lock.*pass using=.*after the commit$")
+
+    def view():
+        with closing(SyncApp(App(broker=site.with_options(busy_timeout=1)))) as events, closing(connections[alias]):
+            events.publish("sold", 1)
+            with maker() as session:
+                session.execute(INSERT, {"n": 1})
+                with block(), refused():
+                    events.publish("sold", 2)
+                session.commit()
+                with pytest.raises(IntegrityError):
+                    session.execute(INSERT, {"n": 1})
+                with block(), refused():
+                    events.publish("sold", 2)
+            with maker() as session, outside_transaction():
+                with session.begin_nested():  # The driver commits at its end.
+                    session.execute(INSERT, {"n": 3})
+                events.publish("sold", 3)
+            with transaction.atomic(alias):
+                connections[alias].cursor().execute("insert into sale values (2)")
+                with block(), refused():
+                    events.publish("sold", 2)
+
+    async with maker_of(site, blocking=True) as maker:
+        await asyncio.to_thread(view)
+    assert site.waiting("sold") == [1, 3]
+
+
+@on("sqlite")
+async def test_the_lock_of_the_store_does_not_hinder_a_publish_to_the_broker(site):
+    app = App(brokers={"default": "memory://", "db": site.url}, store="db")
+    async with app.running(), maker_of(site) as maker, maker() as session:
+        await session.execute(INSERT, {"n": 1})
+        with outside_transaction():
             await app.publish("sold", 1)
+
+
+@on("postgres")
+async def test_a_write_that_has_failed_or_changes_nothing_does_not_count(site, caplog):
+    alias = alias_of(site.url)
+
+    def view():
+        with closing(SyncApp(App(broker=site.url))) as events, closing(connections[alias]):
+            with maker.begin() as session:
+                session.add(Sale(id=1))
+            with maker() as session:
+                sale = session.get(Sale, 1)
+                sale.id = sale.id
+                events.publish("sold", 1)
+                with session.begin_nested() as savepoint:
+                    session.execute(INSERT, {"n": 2})
+                    savepoint.rollback()
+                events.publish("sold", 2)
+                with pytest.raises(IntegrityError):
+                    session.execute(INSERT, {"n": 1})
+                events.publish("sold", 3)
+            with maker() as session:
+                session.execute(INSERT, {"n": 2})
+                with pytest.raises(IntegrityError), session.begin_nested():
+                    session.execute(INSERT, {"n": 1})
+                with refused_unless_meant(nullcontext):
+                    events.publish("sold", 0)
+                with pytest.raises(IntegrityError):
+                    session.execute(INSERT, {"n": 1})
+                events.publish("sold", 4)  # escapes
+            with transaction.atomic(alias):
+                with pytest.raises(DjangoIntegrityError):
+                    connections[alias].cursor().execute("insert into sale values (1)")
+                events.publish("sold", 5)
+            with transaction.atomic(alias):
+                connections[alias].cursor().execute("insert into sale values (2)")
+                with pytest.raises(DjangoIntegrityError):
+                    connections[alias].cursor().execute("insert into sale values (1)")
+                events.publish("sold", 6)  # escapes
+
+    async with maker_of(site, blocking=True) as maker:
+        await asyncio.to_thread(view)
+    assert_warned(caplog, view)
+    assert site.waiting("sold") == [1, 2, 3, 4, 5, 6]
+
+
+@on("postgres")
+async def test_a_session_does_not_hide_the_writes_of_its_connection(site, caplog):
+    async def request():
+        async with maker.kw["bind"].begin() as connection:
+            await connection.execute(INSERT, {"n": 1})
+            async with maker(bind=connection) as session:
+                await session.get(Sale, 1)
+            await app.publish("sold", 1)  # escapes
+            await connection.execute(INSERT, {"n": 2})
+            with refused_unless_meant(nullcontext):
+                await app.publish("sold", 2)
+
+    async with App(broker=site.url).running() as app, maker_of(site) as maker:
+        await request()
+    assert_warned(caplog, request)
+
+
+@on("postgres")
+async def test_the_close_of_a_session_that_controls_its_connection(site):
+    async with App(broker=site.url).running() as app, maker_of(site) as maker, maker.kw["bind"].connect() as connection:
+        session = maker(bind=connection)
+        await session.commit()
+        await app.publish("sold", 1, using=session)
+        with pytest.raises(BrokerRefused, match="closed without commit"):
+            await session.close()
+        await session.commit()
+        await app.publish("sold", 2, using=session)
+        await connection.commit()
+        await session.close()
+    assert site.waiting("sold") == [2]
+
+
+@on("postgres")
+async def test_a_close_under_autocommit_discards_nothing(site, caplog):
+    async with App(broker=site.url).running() as app, maker_of(site) as maker:
+        engine = maker.kw["bind"].execution_options(isolation_level="AUTOCOMMIT")
+        for scope in (maker(bind=engine), engine.connect()):
+            async with scope as caller:
+                with pytest.raises(ValueError, match="no transaction is open"):
+                    await app.publish("sold", 1, using=caller)
+    assert caplog.messages == []
+
+
+@on("sqlite")
+async def test_a_close_keeps_the_error_that_pyramid_has_handled(site, monkeypatch, caplog):
+    request = SimpleNamespace(exception=LookupError())
+    monkeypatch.setitem(sys.modules, "pyramid.threadlocal", SimpleNamespace(get_current_request=lambda: request))
+    async with App(broker=site.url).running() as app, maker_of(site) as maker, maker() as session:
+        await session.commit()
+        await app.publish("sold", 1, using=session)
+    assert "closed without commit" in caplog.text
 
 
 @on("postgres")
