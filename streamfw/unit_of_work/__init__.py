@@ -109,7 +109,8 @@ def outside_transaction() -> Generator[None]:
     have their own connection and commit, and a publish is sent at once. streamfw neither refuses that nor warns of it.
     A session or connection that is already in the transaction stays there.
 
-    On SQLite, a handler's transaction holds the only write lock, so a write to the same file is refused.
+    On SQLite, a handler's transaction holds the only write lock, so a write to the same file is refused. So is a
+    publish to that file after the caller's own transaction has written.
     """
     unit = CURRENT_UNIT.get(None)
     loan = None if unit is None else unit.loan
