@@ -16,8 +16,9 @@ Above read committed, the first read without locks fixes the snapshot of a trans
 locks a row afterwards would still read what was there before it got the lock. So until the handler has ended, such
 reads of ours run on another connection.
 
-A handler's ``use`` or ``set`` outlasts its transaction, even a rollback, and no statement resets a session. So a
-connection of ours is closed after such a change.
+A handler's ``use`` or ``set`` outlasts its transaction, even a rollback, and no statement resets a session. The
+protocol's ``COM_RESET_CONNECTION`` would keep the database. So a connection of ours is closed after such a change, and
+after a handler has taken it from its ORM, because its statements are then unseen.
 
 A `LentLink` is the connection of a loan.
 """
@@ -35,7 +36,7 @@ import asyncmy
 
 from streamfw.brokerkit.sql.database import Session, Work
 from streamfw.contracts.store.sql import Lender, Loan
-from streamfw.contracts.store.watch import StatementWatch
+from streamfw.contracts.store.watch import BoundValues, StatementWatch
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.unit_of_work.connection_locks import refuse_connection_lock
 from streamfw.unit_of_work.orm_watch import OrmWatch
@@ -320,12 +321,16 @@ class HandlerTransaction(LongTransaction):
         """Return whether streamfw has opened the connection, and not an engine of the program."""
         return self._lender is None or self.connection in self._handlers.opened
 
-    def _note_session_change(self, sql: str) -> None:
+    def _note_session_change(self, sql: str, values: BoundValues) -> None:
         """Record a statement of the handler that changes the session. In a shared transaction, refuse it."""
         if self._is_shared and self._has_own_connection():
-            refuse_change_in_shared_commit(sql, "mysql")
-        elif changes_session(sql, "mysql"):
+            refuse_change_in_shared_commit(sql, values, "mysql")
+        elif changes_session(sql, values, "mysql"):
             self._has_changed_session = True
+
+    def _may_have_changed_unseen(self) -> bool:
+        """Return whether the handler could have changed a session of ours past its ORM."""
+        return self.watch.misses_statements and self._has_own_connection()
 
     async def _in_own_database[T](self, work: Work[T], session: Session) -> T:
         """Run work in the broker's database, and then return to the one that the handler has chosen by ``use``."""
@@ -429,7 +434,7 @@ class HandlerTransaction(LongTransaction):
         """
         if self.watch.cancelled and self.was_ended():
             raise BrokerRefused(_CANCELLED)
-        if self._has_changed_session:
+        if self._has_changed_session or self._may_have_changed_unseen():
             work = partial(self._in_own_database, work)
         try:
             return await super().run(work, first, last)
@@ -456,7 +461,7 @@ class HandlerTransaction(LongTransaction):
         self.loan = None
         self._revoke_connection()
         self._handlers.silence.remove(self.watch)
-        must_close = self._has_changed_session and self._has_own_connection()
+        must_close = (self._has_changed_session or self.watch.misses_statements) and self._has_own_connection()
         if isinstance(link, Link):
             link.is_reusable = not must_close
             for name in ("query", "select_db", *_FORBIDDEN_METHODS):  # remove the overrides that `begin` has set
@@ -491,7 +496,9 @@ class HandlerTransaction(LongTransaction):
         return link is not None and link.is_broken
 
     def was_ended(self) -> bool:
-        """See `UnitOfWork.was_ended`."""
+        """See `UnitOfWork.was_ended`. No other handler may follow one that could have changed the session, either."""
+        if self._is_shared and self._may_have_changed_unseen():
+            return True
         return self._link is None or self._link.is_broken or self._error is not None
 
 

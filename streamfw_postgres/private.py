@@ -23,8 +23,8 @@ ASYNCPG: Final = PrivateParts(
     _TESTED_ASYNCPG_VERSION,
     "streamfw cannot use its connections",
     {
-        "asyncpg:Connection": "_addr _copy_in _do_execute _get_statement _listeners _on_release _params _prepare "
-        "_protocol _server_caps _top_xact _transport",
+        "asyncpg:Connection": "_addr _copy_in _do_execute _execute _executemany _get_statement _listeners "
+        "_on_release _params _prepare _protocol _server_caps _top_xact _transport",
         "asyncpg:Pool": "_acquire _holders",
         "asyncpg.connect_utils": "_parse_connect_arguments",
         "asyncpg.pool:PoolConnectionHolder": "_in_use _proxy _release _setup_inactive_callback",

@@ -11,16 +11,11 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, CursorResult, Dialect
 
-from .statement_effects import Effect, ParsedStatement
+from .statement_effects import POSTGRES_WRITING_FUNCTIONS, Effect, ParsedStatement
 
-# Both queries take a list of quoted names for `{}`, and return those that may write. Postgres lets only volatile
-# functions write. Of the volatile functions in C, such as random(), only pg_notify and those for large objects count.
-_POSTGRES_QUERY: Final = """select lower(p.proname) from pg_catalog.pg_proc p
-join pg_catalog.pg_language l on l.oid = p.prolang where lower(p.proname) in ({}) and p.provolatile = 'v'
-and (l.lanname not in ('c', 'internal') or p.proname ~ '^(pg_notify|lo_|lowrite)')"""
 # MySQL does not enforce READS SQL DATA, so every stored function counts. SQLite has none.
 _MYSQL_QUERY: Final = "select lower(routine_name) from information_schema.routines where lower(routine_name) in ({})"
-_QUERY_BY_DIALECT: Final = {"postgresql": _POSTGRES_QUERY, "mysql": _MYSQL_QUERY, "mariadb": _MYSQL_QUERY}
+_QUERY_BY_DIALECT: Final = {"postgresql": POSTGRES_WRITING_FUNCTIONS, "mysql": _MYSQL_QUERY, "mariadb": _MYSQL_QUERY}
 _MAX_CACHED_NAMES: Final = 10_000
 # For each engine, which has a dialect of its own: whether a function may write, by its name.
 _may_write: Final[WeakKeyDictionary[Dialect, dict[str, bool]]] = WeakKeyDictionary()

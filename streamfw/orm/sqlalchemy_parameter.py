@@ -1,24 +1,19 @@
-"""The rule of the session that a handler takes as a parameter: it cannot be partly undone.
+"""Applies the rule of `uncommitted_work` to the session that a handler takes as a parameter.
 
-That session works in the transaction of the message. Its ``commit()`` only flushes, and nothing can take back its work
-alone. A plain session would discard its *uncommitted work* at a rollback or a close. If there is some, the whole
-transaction is rolled back instead, and the attempt fails. If there is none, both are harmless.
+The session's ``commit()`` only flushes, and unflushed objects count as writes.
 
 SQLAlchemy calls the ``after_commit`` listeners at the session's own commit, and at the end of ``begin_nested()``.
 Neither stores anything, so those listeners follow ``delay_listeners`` of `Sessions`.
 """
 
-import sys
 from collections.abc import Callable
-from typing import Final
 
 from sqlalchemy import CursorResult, Transaction
 from sqlalchemy.orm import Session, SessionTransaction
 
 from streamfw.contracts.store.watch import StatementWatch
-from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.private.sqlalchemy import partly_undone_error
-from streamfw.private.sqlalchemy_events import has_unflushed
+from streamfw.private.sqlalchemy_events import has_changes
 from streamfw.private.sqlalchemy_sessions import (
     handled_exception,
     observe_savepoint,
@@ -29,11 +24,8 @@ from streamfw.unit_of_work import refuse_effect
 
 from .sqlalchemy_functions import effect_with_functions, has_changed_nothing
 from .sqlalchemy_listeners import DelayedListeners
-from .statement_effects import Effect, ParsedStatement, parse_statement
-
-_SAVEPOINT_VERBS: Final = frozenset({"savepoint", "release", "rollback"})
-_UNSEEN_WRITE: Final = ParsedStatement("", Effect.UNKNOWN)
-_OTHER_WORK: Final = ParsedStatement("", Effect.STATE)
+from .statement_effects import Effect, parse_statement
+from .uncommitted_work import AT_CLOSE, AT_ROLLBACK, UncommittedWork
 
 
 class SessionParameter:
@@ -57,9 +49,7 @@ class SessionParameter:
         self._listeners: DelayedListeners | None = None
         self.delayed_commits: list[tuple[Callable[[bool], None], Callable[[], bool]]] = []
         self._has_raw_connection = False
-        # The uncommitted statements that may do more than read, each with the number of a use of `watch`.
-        self._uncommitted: dict[ParsedStatement, int] = {}
-        self._earlier_exception = sys.exception()  # as when middleware repeats a call in an `except` block
+        self._uncommitted = UncommittedWork(watch)
         observe_transactions(session, self)
         connection = transaction.connection
         vars(session)["get_bind"] = lambda *_, **__: connection  # a routing session must not leave the transaction
@@ -69,7 +59,7 @@ class SessionParameter:
         """Give the session its own methods back."""
         stop_observing(self.session)
         del vars(self.session)["begin"], vars(self.session)["rollback"]
-        self._earlier_exception = None
+        self._uncommitted.end()
 
     def _begin(self, nested: bool = False) -> SessionTransaction:
         """Replace ``begin()``, to send a savepoint at once. SQLAlchemy would send it with its own next statement."""
@@ -90,18 +80,13 @@ class SessionParameter:
     def record_statement(self, sql: str, result: CursorResult[object]) -> None:
         """Record the statement that `watch` has counted last."""
         statement = parse_statement(sql, self._connection.dialect.name)
-        if statement.verb in _SAVEPOINT_VERBS or has_changed_nothing(statement, sql, result):
-            return
-        # A listener of `after_begin`, during which the session is not active, repeats its settings after a rollback.
-        is_setting = statement.effect is Effect.STATE and self.session.is_active
-        if is_setting or statement.effect >= Effect.UNKNOWN:
-            self._record(_OTHER_WORK if is_setting else _UNSEEN_WRITE, self._watch.uses - 1)
-        if statement.calls and statement.effect < Effect.UNKNOWN:
-            self._record(ParsedStatement("", Effect.READ, statement.calls), self._watch.uses - 1)
+        if not has_changed_nothing(statement, sql, result):
+            # A listener of `after_begin`, during which the session is not active, repeats settings after a rollback.
+            self._uncommitted.record_statement(statement, counts_settings=self.session.is_active)
 
     def record_write(self) -> None:
         """Record a publish with ``using=session``."""
-        self._record(_UNSEEN_WRITE, self._watch.new_use())
+        self._uncommitted.record_write()
 
     def record_raw_connection(self) -> None:
         """Record that the handler takes the driver's connection. That counts as a write.
@@ -109,25 +94,18 @@ class SessionParameter:
         It may write there after a commit too, so no later rollback is harmless. A close after a commit stays harmless,
         because it is the usual end of a unit of work.
         """
-        self._has_raw_connection = True
+        self._has_raw_connection = self._watch.misses_statements = True
         self.record_write()
 
     def record_other_work(self) -> None:
         """Record a publish, a step or a failed statement. Only a rollback of the session would undo that."""
-        self._record(_OTHER_WORK, self._watch.new_use())
-
-    def _record(self, statement: ParsedStatement, use: int) -> None:
-        """Keep the first use that stands. A rollback to a savepoint that undoes it also undoes all later ones."""
-        first_use = self._uncommitted.get(statement)
-        if first_use is None or not self._watch.stands(first_use):
-            self._uncommitted[statement] = use
+        self._uncommitted.record_other_work()
 
     def _has_uncommitted(self, weakest: Effect) -> bool:
         """Return whether there are unflushed objects, or uncommitted work with at least this effect."""
-        session = self.session
-        if has_unflushed(session) and (session.new or session.deleted or any(map(session.is_modified, session.dirty))):
+        if has_changes(self.session):
             return True
-        standing = [statement for statement, use in self._uncommitted.items() if self._watch.stands(use)]
+        standing = self._uncommitted.standing()
         if any(statement.effect >= weakest for statement in standing):
             return True
         try:
@@ -153,17 +131,14 @@ class SessionParameter:
 
     def before_rollback(self) -> None:
         """Fail the attempt if the rollback has something to undo, or if it answers an exception."""
-        error = handled_exception()
-        follows_error = (
-            error is not None and error is not self._earlier_exception and not isinstance(error, MAY_SUCCEED)
-        )
-        if follows_error or self._has_raw_connection or self._has_uncommitted(Effect.STATE):
+        follows_error = self._uncommitted.is_failure(handled_exception())
+        if follows_error or self._has_raw_connection or self._has_uncommitted(AT_ROLLBACK):
             self._roll_back()
         self._uncommitted.clear()
 
     def before_close(self) -> None:
         """Fail the attempt if the session has uncommitted writes. It raises nothing, as an error may be on its way."""
-        if self._has_uncommitted(Effect.UNKNOWN):
+        if self._has_uncommitted(AT_CLOSE):
             self._roll_back()
         self._uncommitted.clear()
 

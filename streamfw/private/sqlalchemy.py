@@ -37,7 +37,8 @@ SESSIONS: Final = PrivateParts(
     _KNOWN_GOOD_VERSION,
     "a session cannot share the transaction of a message",
     {
-        "sqlalchemy.engine:Connection": "_commit_impl _rollback_impl _execute_context _handle_dbapi_exception",
+        "sqlalchemy.engine:Connection": "_commit_impl _rollback_impl _execute_context _exec_single_context "
+        "_handle_dbapi_exception",
         "sqlalchemy.orm:SessionTransaction": "_prepare_impl _state",
         "sqlalchemy.orm.session:SessionTransactionState": "DEACTIVE",
         "sqlalchemy.sql.compiler:SQLCompiler": "binds",
@@ -379,11 +380,17 @@ class LentConnection(RecordedConnection):
         has_values = any(args[0] or ()) or getattr(statement, "binds", None)  # `args[0]`: the parameters
         if not has_values and (cleaned_sql := self.watch.cleaned(sql, scripts=dialect.name == "postgresql")) is not sql:
             return self.exec_driver_sql(cleaned_sql)
-        with self.watch.statement(sql):
+        with self.watch.statement(sql, values=None):
             result = super()._execute_context(dialect, constructor, statement, *args, **kwargs)
         if dialect.name == "postgresql" and has_unread_rows(result):
             self.streams = (*filter(has_unread_rows, self.streams), result)
         return result
+
+    def _exec_single_context(self, dialect: Any, context: Any, *args: Any, **kwargs: Any) -> Any:
+        """Show a statement of Postgres to the `watch` again, because only now are its values bound."""
+        if self.watch is not None and dialect.name == "postgresql":
+            self.watch.check(context.statement, context.parameters)
+        return super()._exec_single_context(dialect, context, *args, **kwargs)
 
     def _handle_dbapi_exception(self, e: BaseException, *args: Any, **kwargs: Any) -> NoReturn:
         """Keep a lent connection open after a cancellation, where SQLAlchemy would close it.

@@ -20,7 +20,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -59,6 +59,9 @@ from ._memory_log import JournalContent, MemoryJournal, MemoryLog
 from ._memory_rows import MemoryRows
 from ._routes import SubscriptionRoutes
 from ._savepoints import begin_on_psycopg, follow_savepoints, has_failed_on_psycopg, is_psycopg_connection
+
+if TYPE_CHECKING:  # it needs psycopg
+    from streamfw.orm.psycopg_handles import Handle
 
 TransactionFactory = Callable[[], AbstractAsyncContextManager[object]]
 logger = logging.getLogger("streamfw")
@@ -295,7 +298,7 @@ class FakeConnection(MemoryConnection, SharedLogConnection, JournalStore):
             async with self._fake_broker.transaction() as connection, AsyncExitStack() as listeners:
                 unit.connection = connection
                 if is_psycopg_connection(connection):
-                    unit.connection = await begin_on_psycopg(connection, unit.watch, listeners)
+                    unit.connection = unit.handle = await begin_on_psycopg(connection, unit.watch, listeners)
                 unit.savepoint = await follow_savepoints(connection, unit.watch, listeners)
                 try:
                     yield unit
@@ -363,10 +366,22 @@ class _ProvidedUnit(MemoryTransaction):
 
     deliveries: Sequence[Delivery] = ()
     should_commit = False
+    handle: Handle | None = None  # what the handler gets, if the test has given a connection of psycopg
+
+    async def join(self) -> None:
+        await super().join()
+        if self.handle is not None:
+            await self.handle.before_publish()
+
+    async def execute(self, sql: str, values: Sequence[object]) -> None:
+        await super().execute(sql, values)
+        if self.handle is not None and sql.startswith("savepoint "):  # middleware makes a call
+            self.handle.begin_call()
 
     def _unit_of_session(self, using: object) -> UnitOfWork | None:
         """Like `MemoryTransaction._unit_of_session`, and also for the handler's connection of psycopg."""
-        if using is self.connection and is_psycopg_connection(using):
+        if self.handle is not None and using is self.handle:
+            self.handle.uncommitted.record_write()
             return self
         return super()._unit_of_session(using)
 
@@ -375,6 +390,8 @@ class _ProvidedUnit(MemoryTransaction):
         for delivery in self.deliveries:
             if delivery.lost:
                 raise LeaseLost(delivery, "released when its source closed")
-        if isinstance(outcome, Ack) and has_failed_on_psycopg(self.connection):
-            raise ended_in_handler_error("`with connection.transaction():`")
+        if isinstance(outcome, Ack) and self.handle is not None:
+            self.handle.refuse_success()
+            if has_failed_on_psycopg(self.connection):
+                raise ended_in_handler_error("`with connection.transaction():`")
         self.should_commit = isinstance(outcome, Ack)

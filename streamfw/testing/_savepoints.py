@@ -13,11 +13,14 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from inspect import isawaitable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from streamfw.contracts.store.sql import Undo
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.private.other_libraries import without_proxy
+
+if TYPE_CHECKING:  # it needs psycopg
+    from streamfw.orm.psycopg_handles import Handle
 
 
 async def follow_savepoints(
@@ -56,7 +59,7 @@ def is_psycopg_connection(connection: object) -> bool:
     return "psycopg" in _libraries_of(connection) and hasattr(connection, "pgconn")
 
 
-async def begin_on_psycopg(connection: Any, watch: StatementWatch, stack: AsyncExitStack) -> object:
+async def begin_on_psycopg(connection: Any, watch: StatementWatch, stack: AsyncExitStack) -> Handle:
     """Return the handler's handle of the test's connection. It works until `stack` is closed.
 
     The transaction begins now, or else the handler's ``transaction()`` would commit instead of being a savepoint.

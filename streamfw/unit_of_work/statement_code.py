@@ -13,7 +13,8 @@ _STANDARD: Final = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 _MYSQL: Final = re.compile(
-    r"""(?:--(?=\s)|\#)[^\n]* | /\*.*?(?:\*/|\Z) | '(?:[^'\\]|\\.)*+' | (?P<name>"(?:[^"\\]|\\.)*+"|`[^`]*`)""",
+    r"""/\*m?!\d* | \*/(?!\*)  # the server runs the text between these
+    | (?:--(?=\s)|\#)[^\n]* | /\*.*?(?:\*/|\Z) | '(?:[^'\\]|\\.)*+' | (?P<name>"(?:[^"\\]|\\.)*+"|`[^`]*`)""",
     re.DOTALL | re.VERBOSE,
 )
 _NO_WORD: Final = re.compile(r"\W")

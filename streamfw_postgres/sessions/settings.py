@@ -12,7 +12,7 @@ round trip, and works because a statement is planned before it runs.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any, Final, Literal, TypeAlias
 
@@ -20,7 +20,7 @@ import asyncpg
 from asyncpg.transaction import Transaction
 
 from streamfw.brokerkit.failover import ConnectionState
-from streamfw.contracts.store.watch import StatementWatch
+from streamfw.contracts.store.watch import BoundValues, StatementWatch
 from streamfw.errors import BrokerUnavailable
 from streamfw.orm.databases import keys_of_driver
 from streamfw.orm.escapes import is_database_of, is_handler_running, is_test_transaction, must_join, refuse_statement
@@ -122,6 +122,7 @@ class Session(asyncpg.Connection):
     _transport: asyncio.Transport
     _appended_sql = ""  # see `append_to_next_command`
     _was_closed_by_us = False
+    _bound_values: BoundValues = ()  # for the next `_do_execute`, to which asyncpg does not pass them
     # The statements that this session has prepared by SQL's PREPARE. None where they would reach other clients, as
     # behind a pooler.
     prepared: set[str] | None = None
@@ -152,12 +153,21 @@ class Session(asyncpg.Connection):
             self.last_status = "ROLLBACK"
         return self.last_status
 
+    def _execute(self, query: str, values: Sequence[object], *args: object, **options: object) -> object:
+        self._bound_values = (values,)
+        return super()._execute(query, values, *args, **options)  # type: ignore[misc]
+
+    def _executemany(self, query: str, values: Iterable[Sequence[object]], *args: object, **options: object) -> object:
+        self._bound_values = values if isinstance(values, Sequence) else ()
+        return super()._executemany(query, values, *args, **options)  # type: ignore[misc]
+
     async def _do_execute(self, *args: object, **options: object) -> object:
         """Execute a statement with arguments under `watch`. asyncpg sends every such statement through this method.
 
         If the connection is terminated between preparing and executing the statement, asyncpg uses the protocol that it
         has just dropped. That `AttributeError` is turned into an `InterfaceError`.
         """
+        values, self._bound_values = self._bound_values, ()
         if LEAKS_CANCELLATIONS:
             await wait_for_cancellation(self)
         query = str(args[0])
@@ -166,7 +176,7 @@ class Session(asyncpg.Connection):
         if "set_config('jit'" in query:  # asyncpg sends this when it looks up a type, and restores the setting itself
             query = ""
         try:
-            with nullcontext() if self.watch is None else self.watch.statement(query):
+            with nullcontext() if self.watch is None else self.watch.statement(query, values):
                 return await super()._do_execute(*args, **options)  # type: ignore[misc]
         except AttributeError as error:
             if not self.is_closed():
@@ -180,6 +190,7 @@ class Session(asyncpg.Connection):
         """
         if self.watch is not None:
             self._check_statement(query)
+            self.watch.check(query, None)
             self.watch.use()
         return await super()._prepare(query, *args, **options)  # type: ignore[misc]
 

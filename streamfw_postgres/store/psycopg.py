@@ -22,11 +22,17 @@ from psycopg.rows import TupleRow, tuple_row
 from streamfw.brokerkit.keepalive import has_hung_up
 from streamfw.contracts.store.sql import in_thread
 from streamfw.contracts.store.watch import StatementWatch
+from streamfw.orm.psycopg_handles import refuse_if_occupied
+from streamfw.private.psycopg import statement_of
 from streamfw_postgres.private import PSYCOPG, call_when_deallocated, force_autocommit
 
 from .psycopg_scripts import read_status, try_to_send
 
 _PARAMETER: Final = re.compile(r"\$(\d+)")
+_UNREAD_RESULT: Final = (
+    "the handler has left a `COPY .. TO` or a stream() unread, so its transaction cannot go on. Read it to the end, "
+    'or use a named cursor, as in conn.cursor("rows")'
+)
 _prepared_by_connection: Final = WeakKeyDictionary[object, set[str]]()
 
 
@@ -99,8 +105,17 @@ class PsycopgLink:
         return prepared
 
     def report_waits(self, watch: StatementWatch) -> None:
-        """Let `watch` see each wait for the server, also that of a statement that bypasses the ORM."""
-        watch.follow_driver(self._driver, "wait", blocking=isinstance(self._driver, psycopg.Connection))
+        """Let `watch` see each wait for the server and check each statement, also those that bypass the ORM."""
+
+        def check(steps: object) -> None:
+            if watch.check_sql is not None and (sent := statement_of(steps)) is not None:
+                watch.check(sent.sql, sent.values)
+
+        watch.follow_driver(self._driver, "wait", isinstance(self._driver, psycopg.Connection), check)
+
+    async def refuse_if_occupied(self, watch: StatementWatch) -> None:
+        """See `psycopg_handles.refuse_if_occupied`."""
+        await refuse_if_occupied(self._driver, watch)
 
     def is_in_transaction(self) -> bool:
         """Return whether a transaction is open, or has failed."""
@@ -131,7 +146,8 @@ def _asyncpg_error(error: psycopg.Error) -> Exception:
     """Return the error that asyncpg would have raised."""
     # An error of the client has no SQLSTATE. It counts as a data exception (22000) or a connection failure (08006).
     state = error.sqlstate or ("22000" if isinstance(error, psycopg.DataError) else "08006")
-    translated: Exception = asyncpg.PostgresError.new({"C": state, "M": str(error)})  # the protocol's code and message
+    text = _UNREAD_RESULT if "another command is already in progress" in str(error) else str(error)
+    translated: Exception = asyncpg.PostgresError.new({"C": state, "M": text})  # the protocol's code and message
     return translated
 
 

@@ -22,7 +22,10 @@ from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import Unsupported
 from streamfw.orm.base import SESSION, Orm
 from streamfw.orm.databases import UNKNOWN_DATABASE, DatabaseKeys, keys_of_driver
-from streamfw.orm.psycopg_handles import Driver, Handle, new_handle
+from streamfw.orm.psycopg_handles import Handle, new_handle
+from streamfw.outcome.call_result import reason_to_undo, reraise_unless_success
+from streamfw.outcome.reading import MAY_SUCCEED
+from streamfw.private.psycopg import Driver
 from streamfw_postgres.sessions.pool import HandlerPool
 
 
@@ -85,6 +88,13 @@ class PsycopgLender(Orm):
         self.close_idle()
 
 
+def _checked(handle: Handle, result: object) -> object:
+    """Return a handler's `result`, unless it is a success whose work cannot be stored."""
+    if reason_to_undo(result) is None:
+        handle.refuse_success()
+    return result
+
+
 class _PsycopgLoan(Loan):
     """A connection of `lender` for one transaction. It has one of the places of `capacity`."""
 
@@ -110,13 +120,17 @@ class _PsycopgLoan(Loan):
         if isinstance(self.driver, psycopg.AsyncConnection):
             return self._call_async(cast("Callable[[], Awaitable[object]]", bound_handler), handle)
         try:
-            return bound_handler()
+            return _checked(handle, bound_handler())
+        except MAY_SUCCEED as raised:  # `Ack` and `PartialFailure`, which can mean success
+            return _checked(handle, reraise_unless_success(raised))
         finally:
             self._revoke(handle)
 
     async def _call_async(self, handler: Callable[[], Awaitable[object]], handle: Handle) -> object:
         try:
-            return await handler()
+            return _checked(handle, await handler())
+        except MAY_SUCCEED as raised:
+            return _checked(handle, reraise_unless_success(raised))
         finally:
             self._revoke(handle)
 
@@ -128,6 +142,12 @@ class _PsycopgLoan(Loan):
         """Return the handler's connection. Middleware gets the driver's. See `Loan.handle`."""
         return self._handle or self.driver
 
+    def _covers(self, using: object) -> bool:
+        """See `Loan._covers`. A publish that names the handler's connection counts as its write."""
+        if self._handle is not None and using is self._handle:
+            self._handle.uncommitted.record_write()
+        return super()._covers(using)
+
     def _current_connection(self) -> object:
         return self.handle()
 
@@ -138,7 +158,10 @@ class _PsycopgLoan(Loan):
         return self._lender.close_idle
 
     async def join(self, for_step: bool = False) -> None:
-        """Do nothing, because psycopg sends each savepoint at once."""
+        """Record a publish or a step, which a rollback of the connection would undo. See `Loan.join`."""
+        if self._handle is not None:
+            self._handle.refuse_if_rolled_back()
+            self._handle.uncommitted.record_other_work()
 
     async def forget_call(self) -> None:
         """Do nothing, because a call leaves no state outside of the database."""

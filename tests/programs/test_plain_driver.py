@@ -10,8 +10,16 @@ from tests.helpers import PATIENCE
 
 pytestmark = [pytest.mark.postgres, pytest.mark.parametrize("module", ["blocking", "awaiting"])]
 
-SUCCEEDING = ["settings", "none", "commit", "savepoints"]
+SUCCEEDING = ["settings", "none", "commit", "savepoints", "read and rollback"]
 FAILING = ["earlier connection", "commit and fail", "rollback", "close", "caught error"]
+FAILING += [
+    "function and close",
+    "publish and close",
+    "publish and rollback",
+    "other work and rollback",
+    "swallowed error",
+]
+FAILING += ["publish in stream", "publish in copy", "publish in pipeline"]
 ENTRIES = sorted(["kept", *SUCCEEDING, *(f"receipt: {habit}" for habit in SUCCEEDING)])
 
 
@@ -19,6 +27,7 @@ ENTRIES = sorted(["kept", *SUCCEEDING, *(f"receipt: {habit}" for habit in SUCCEE
 def shop(project, sql):
     project.add("plain_driver")
     sql.execute("create table entry (entry text)")
+    sql.execute("create function store(text) returns void language sql as 'insert into entry values ($1)'")
 
 
 def entries(sql):
@@ -32,6 +41,8 @@ def test_on_postgres(project, sql, database, module):
     worker = project.start("streamfw", "run", f"{module}:app", "--until-empty", PYTHONWARNINGS="error")
     worker.wait()
     assert "ResourceWarning" not in worker.errors
+    assert "call commit() first" in worker.errors
+    assert "publish after that block" in worker.errors
     assert entries(sql) == ENTRIES
 
 

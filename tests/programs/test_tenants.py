@@ -77,6 +77,22 @@ def test_behind_a_pooler_only_a_local_setting_is_allowed(project, sql, tables, d
     assert sql.execute("select number from public.visit order by 1").fetchall() == [(1,), (3,), (5,), (7,)]
 
 
+@pytest.mark.postgres
+@pytest.mark.pgbouncer
+def test_behind_a_pooler_bound_values_and_other_cursors_are_seen(project, sql, tables, database):
+    ways = ["async_session", "asyncpg", "client_cursor", "raw"]
+    with closing(SyncApp(App(broker=database.dsn), subscribe=False, wait=PATIENCE)) as events:
+        for way in ways:
+            for is_local in (True, False, None):
+                events.publish(way, [way, is_local])
+    project.add("tenants")
+    with pgbouncer(database, "transaction") as pooler:
+        project.use_broker(pooler.dsn)
+        project.start("streamfw", "run", "with_bound_values:app", "--until-empty").wait()
+    assert sorted(sql.execute("select who from acme.visit")) == [(f"{way} True",) for way in ways]
+    assert sorted(sql.execute("select who from public.visit")) == [(f"{way} None",) for way in ways]
+
+
 @pytest.mark.mysql
 @pytest.mark.cases("repetition", library=["async_session"])
 @pytest.mark.parametrize(
@@ -86,6 +102,8 @@ def test_behind_a_pooler_only_a_local_setting_is_allowed(project, sql, tables, d
         ("asyncmy", "isolation=read_committed", "yes"),
         ("session", "", ""),
         ("async_session", "", ""),
+        ("raw_connection", "", ""),
+        ("raw_connection", "isolation=read_committed", "yes"),
     ],
 )
 def test_a_database_or_variable_stays_with_its_message(project, mysql_server, mysql, library, options, shared):

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Final, NamedTuple, Protocol, TypeAlias
@@ -32,6 +32,8 @@ LOCK_WAIT: Final = 0.1
 Such transactions deadlock easily, and the server's own deadlock detection takes longer.
 """
 Step: TypeAlias = Callable[[], Awaitable[object] | object]  # work that waits for the end of a transaction; see `Steps`
+# The bound values of each execution of a statement. None: they come later, and the statement is then checked again.
+type BoundValues = Sequence[Sequence[object] | Mapping[str, object]] | None
 # Asks the server about a statement that has run for long. Its argument returns whether that statement still waits. See
 # `SilenceCheck`.
 Probe: TypeAlias = Callable[[Callable[[], bool]], Coroutine[object, None, None]]
@@ -80,7 +82,8 @@ class StatementWatch:
     - `error`: the error of the last statement that has failed.
     - `on_own_commit`: set by the runtime if the handler's own ``BEGIN`` and ``COMMIT`` are to be left out. `cleaned`
       calls it when it has done so.
-    - `check_sql`: set by the store to see the text of each statement before it is sent. It may refuse the statement.
+    - `check_sql`: set by the store to see each statement and its values before it is sent. It may refuse the statement.
+    - `misses_statements`: the handler has taken the driver's connection from its ORM, so it can send statements unseen.
     - `driver_wait`: like `current_wait`, as the driver knows it. It includes the statements that are not reported here,
       such as those that a handler sends past its ORM.
     """
@@ -92,7 +95,8 @@ class StatementWatch:
     cancelled = False
     error: Exception | None = None
     on_own_commit: Callable[[], None] | None = None
-    check_sql: Callable[[str], None] | None = None
+    check_sql: Callable[[str, BoundValues], None] | None = None
+    misses_statements = False
     driver_wait: Callable[[], object] | None = None
     _unwrap_driver: Callable[[], object] | None = None  # undoes `follow_driver`
 
@@ -126,13 +130,20 @@ class StatementWatch:
             return self.uses  # it changes when the next statement begins
         return None if self.driver_wait is None else self.driver_wait()
 
-    def follow_driver(self, driver: object, method: str, blocking: bool) -> None:
-        """Set `driver_wait` for a connection that waits for its server in `method`. Wraps that method until `end`."""
+    def follow_driver(
+        self, driver: object, method: str, blocking: bool, before_wait: Callable[..., None] | None = None
+    ) -> None:
+        """Set `driver_wait` for a connection that waits for its server in `method`. Wraps that method until `end`.
+
+        `before_wait` gets the method's first argument.
+        """
         wait = getattr(driver, method)
         current_call: object = None  # a new object for each wait, and None in between
 
         def wait_in_thread(*args: object, **kwargs: object) -> object:
             nonlocal current_call
+            if before_wait is not None:
+                before_wait(args[0])
             current_call = object()
             try:
                 return wait(*args, **kwargs)
@@ -141,6 +152,8 @@ class StatementWatch:
 
         async def wait_in_task(*args: object, **kwargs: object) -> object:
             nonlocal current_call
+            if before_wait is not None:
+                before_wait(args[0])
             current_call = object()
             try:
                 return await wait(*args, **kwargs)
@@ -192,15 +205,19 @@ class StatementWatch:
         """Return False if a rollback to a savepoint has undone the use with this number."""
         return not any(use in undone for undone in self.undone)
 
+    def check(self, sql: str, values: BoundValues) -> None:
+        """Show a statement to `check_sql`."""
+        if sql and self.check_sql is not None:
+            self.check_sql(sql, values)
+
     @contextmanager
-    def statement(self, sql: str = "") -> Generator[None]:
+    def statement(self, sql: str = "", values: BoundValues = ()) -> Generator[None]:
         """Wrap the execution of a statement or script.
 
         `sql` is needed only for `check_sql`, and to find savepoints.
         """
         self.use()
-        if sql and self.check_sql is not None:
-            self.check_sql(sql)
+        self.check(sql, values)
         started_at = time.monotonic()
         self.running += 1
         try:

@@ -73,6 +73,50 @@ async def test_handlers_share_a_commit_and_may_use_pipelines_and_cursors(shop):
     assert max(await shop.commits()) > 1
 
 
+async def test_middleware_may_call_again_after_a_rollback(shop):
+    calls = []
+
+    async def again(message, call_next):
+        try:
+            return await call_next(message)
+        except ValueError:
+            return await call_next(message)
+
+    @subscriber("orders", transactional=True, attempts=1, middleware=[again])
+    def sell(n: int, conn: psycopg.Connection):
+        calls.append(n)
+        with conn:
+            conn.execute(INSERT, [len(calls)])
+            if len(calls) == 1:
+                raise ValueError("out of stock")
+
+    await shop.load([0])
+    await shop.drain(shop.app(sell))
+    assert await shop.sales() == [2]
+
+
+def unread_copy(n: int, conn: psycopg.Connection):
+    with conn.cursor().copy("copy (select generate_series(1, 3)) to stdout") as copy:
+        copy.read()
+
+
+def unread_stream(n: int, conn: psycopg.Connection):
+    for _ in conn.cursor().stream("select generate_series(1, 1e9::int)"):
+        break
+
+
+async def unread_async_stream(n: int, conn: psycopg.AsyncConnection):
+    async for _ in conn.cursor().stream("select generate_series(1, 1e9::int)"):
+        break
+
+
+@pytest.mark.parametrize("handler", [unread_copy, unread_stream, unread_async_stream])
+async def test_an_unread_result_is_named_with_its_remedy(shop, caplog, handler):
+    await shop.load([0])
+    async with shop.app(subscriber("orders", transactional=True, attempts=1)(handler)).running():
+        await eventually(lambda: "use a named cursor" in caplog.text)
+
+
 async def test_a_refused_commit_raises_the_error_of_psycopg(shop):
     @subscriber("orders", transactional=True, workers=1, attempts=1, on_error={psycopg.errors.UniqueViolation: Drop})
     def sell(n: int, conn: psycopg.Connection):

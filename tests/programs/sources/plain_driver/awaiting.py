@@ -5,9 +5,13 @@ from typing import Annotated
 
 import psycopg
 from psycopg.rows import dict_row
+from psycopg.types.string import TextLoader
 
 from streamfw import App, Publisher, current_connection, subscriber
+from streamfw.unit_of_work import after_commit
 
+NOTICE = "do $$ begin raise notice 'hello'; end $$"
+notices: list[object] = []
 kept: list[psycopg.AsyncConnection] = []
 
 
@@ -18,6 +22,8 @@ async def store(entry: str) -> None:
 @subscriber("orders", transactional=True, attempts=1, workers=1)
 async def sell(habit: str, conn: psycopg.AsyncConnection, receipts: Annotated[Publisher[str], "receipts"]) -> None:
     assert current_connection() is conn
+    await conn.execute(NOTICE)
+    assert (notices, conn.prepare_threshold) == ([], 5)
     assert await (await conn.execute("select 1")).fetchone() == (1,)
     await store(habit)
     await receipts.publish(habit, using=conn)
@@ -36,6 +42,45 @@ async def sell(habit: str, conn: psycopg.AsyncConnection, receipts: Annotated[Pu
             await conn.rollback()
         case "close":
             await conn.close()
+        case "read and rollback":
+            await conn.commit()
+            await conn.execute("select count(*) from entry")
+            await conn.execute("delete from entry where false")
+            await conn.rollback()
+            await conn.execute("select 1")
+            await conn.close()
+        case "function and close":
+            await conn.commit()
+            await conn.execute("select store('undone')")
+            await conn.close()
+        case "publish and close":
+            await conn.commit()
+            await receipts.publish("undone", using=conn)
+            await conn.close()
+        case "publish and rollback":
+            await conn.commit()
+            await receipts.publish("undone")
+            await conn.rollback()
+        case "other work and rollback":
+            await conn.commit()
+            await after_commit(print)
+            await conn.rollback()
+        case "swallowed error":
+            await conn.commit()
+            try:
+                int(habit)
+            except ValueError:
+                await conn.rollback()
+        case "publish in stream":
+            async with contextlib.aclosing(conn.cursor().stream("select generate_series(1, 3)")) as rows:
+                async for _ in rows:
+                    await receipts.publish("undone")
+        case "publish in copy":
+            async with conn.cursor().copy("copy entry from stdin"):
+                await receipts.publish("undone")
+        case "publish in pipeline":
+            async with conn.pipeline():
+                await receipts.publish("undone")
         case "caught error":
             with contextlib.suppress(psycopg.Error):
                 await conn.execute("select 1 / 0")
@@ -51,6 +96,12 @@ async def sell(habit: str, conn: psycopg.AsyncConnection, receipts: Annotated[Pu
                 await store("kept")
         case "settings":
             conn.row_factory = dict_row
+            conn.adapters.register_loader("int4", TextLoader)
+            conn.add_notice_handler(notices.append)
+            conn.add_notify_handler(notices.append)
+            conn.prepare_threshold = 0
+            await conn.execute(NOTICE)
+            assert notices.pop()
             await conn.execute(t"set search_path = {'nowhere':i}")
             kept.append(conn)
         case "earlier connection":

@@ -5,9 +5,12 @@ from typing import Annotated
 
 import psycopg
 from psycopg.rows import dict_row
+from psycopg.types.string import TextLoader
 
 from streamfw import App, SyncPublisher, current_connection, subscriber
 
+NOTICE = "do $$ begin raise notice 'hello'; end $$"
+notices: list[object] = []
 kept: list[psycopg.Connection] = []
 
 
@@ -18,6 +21,8 @@ def store(entry: str) -> None:
 @subscriber("orders", transactional=True, attempts=1, workers=1)
 def sell(habit: str, conn: psycopg.Connection, receipts: Annotated[SyncPublisher[str], "receipts"]) -> None:
     assert current_connection() is conn
+    conn.execute(NOTICE)
+    assert (notices, conn.prepare_threshold) == ([], 5)
     assert conn.execute("select 1").fetchone() == (1,)
     store(habit)
     receipts.publish(habit, using=conn)
@@ -36,6 +41,45 @@ def sell(habit: str, conn: psycopg.Connection, receipts: Annotated[SyncPublisher
             conn.rollback()
         case "close":
             conn.close()
+        case "read and rollback":
+            conn.commit()
+            conn.execute("select count(*) from entry")
+            conn.execute("delete from entry where false")
+            conn.rollback()
+            conn.execute("select 1")
+            conn.close()
+        case "function and close":
+            conn.commit()
+            conn.execute("select store('undone')")
+            conn.close()
+        case "publish and close":
+            conn.commit()
+            receipts.publish("undone", using=conn)
+            conn.close()
+        case "publish and rollback":
+            conn.commit()
+            receipts.publish("undone")
+            conn.rollback()
+        case "other work and rollback":
+            conn.commit()
+            conn.execute("set local jit = off")
+            conn.rollback()
+        case "swallowed error":
+            conn.commit()
+            try:
+                int(habit)
+            except ValueError:
+                conn.rollback()
+        case "publish in stream":
+            with contextlib.closing(conn.cursor().stream("select generate_series(1, 3)")) as rows:
+                for _ in rows:
+                    receipts.publish("undone")
+        case "publish in copy":
+            with conn.cursor().copy("copy entry from stdin"):
+                receipts.publish("undone")
+        case "publish in pipeline":
+            with conn.pipeline():
+                receipts.publish("undone")
         case "caught error":
             with contextlib.suppress(psycopg.Error):
                 conn.execute("select 1 / 0")
@@ -50,6 +94,12 @@ def sell(habit: str, conn: psycopg.Connection, receipts: Annotated[SyncPublisher
                 store("kept")
         case "settings":
             conn.row_factory = dict_row
+            conn.adapters.register_loader("int4", TextLoader)
+            conn.add_notice_handler(notices.append)
+            conn.add_notify_handler(notices.append)
+            conn.prepare_threshold = 0
+            conn.execute(NOTICE)
+            assert notices.pop()
             conn.execute(t"set search_path = {'nowhere':i}")
             kept.append(conn)
         case "earlier connection":
