@@ -87,12 +87,12 @@ async def test_middleware_may_call_again_after_a_rollback(shop):
         calls.append(n)
         with conn:
             conn.execute(INSERT, [len(calls)])
-            if len(calls) == 1:
+            if len(calls) < 3:  # the first call has no savepoint yet, so its whole transaction is repeated
                 raise ValueError("out of stock")
 
     await shop.load([0])
     await shop.drain(shop.app(sell))
-    assert await shop.sales() == [2]
+    assert await shop.sales() == [3]
 
 
 def unread_copy(n: int, conn: psycopg.Connection):
