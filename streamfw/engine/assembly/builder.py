@@ -22,10 +22,10 @@ from streamfw.vocabulary.schedule import Schedule
 
 from .built_app import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
 from .checks.app_name import missing_name_refusals
-from .checks.escaping_results import refuse_escaping_results
 from .checks.payload_types import refuse_misfits
 from .findings import Findings
 from .resources.components import component_uses, components_among
+from .resources.escaping_results import refuse_escaping_results
 from .resources.handler_targets import HandlerTargets
 from .resources.publishers import PublisherBuilder, unread_message_warnings
 from .resources.services import Services, make_services

@@ -4,8 +4,9 @@ from collections.abc import Sequence
 
 from streamfw.engine.assembly.built_app import BuiltSubscriber
 from streamfw.engine.assembly.findings import Findings
-from streamfw.engine.assembly.resources.services import Services
 from streamfw.outbox.tracked import Tracked
+
+from .services import Services
 
 
 def refuse_escaping_results(services: Services, subscribers: Sequence[BuiltSubscriber], findings: Findings) -> None:
