@@ -18,7 +18,7 @@ from string.templatelib import Template
 from typing import Any, Final, Self
 
 import psycopg
-from psycopg.abc import Params, PQGen, Query
+from psycopg.abc import AdaptContext, Params, PQGen, Query
 from psycopg.pq import TransactionStatus
 
 from streamfw.contracts.store.watch import StatementWatch, outlived_handler_error
@@ -172,11 +172,11 @@ class Handle:
     def _fail_attempt(self) -> None:
         self._is_rolled_back = self._watch.point()
 
-    def _cleaned(self, query: Query, has_params: bool) -> Query:
+    def _cleaned(self, query: Query, has_params: bool, cursor: AdaptContext) -> Query:
         """Return the query without the handler's own ``BEGIN`` or ``COMMIT``."""
         if has_params or isinstance(query, Template):
             return query
-        text = text_of(query, self._driver)
+        text = text_of(query, cursor)
         cleaned_text = self._watch.cleaned(text, scripts=True)
         return query if cleaned_text is text else cleaned_text.encode(self._driver.info.encoding)
 
@@ -198,14 +198,14 @@ class Handle:
 class _Cursor(psycopg.Cursor[Any]):
     def execute(self, query: Query, params: Params | None = None, **options: bool | None) -> Self:
         assert isinstance(self.connection, Handle)
-        query = self.connection._cleaned(query, params is not None)
+        query = self.connection._cleaned(query, params is not None, self)
         return super().execute(query, params, **options)  # type: ignore[arg-type]
 
 
 class _AsyncCursor(psycopg.AsyncCursor[Any]):
     async def execute(self, query: Query, params: Params | None = None, **options: bool | None) -> Self:
         assert isinstance(self.connection, Handle)
-        query = self.connection._cleaned(query, params is not None)
+        query = self.connection._cleaned(query, params is not None, self)
         return await super().execute(query, params, **options)  # type: ignore[arg-type]
 
 

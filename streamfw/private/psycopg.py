@@ -7,7 +7,7 @@ from string.templatelib import Interpolation, Template
 from typing import Any, Final, NamedTuple
 
 import psycopg
-from psycopg.abc import Params, Query
+from psycopg.abc import AdaptContext, Params, Query
 from psycopg.adapt import AdaptersMap
 from psycopg.sql import Composable
 
@@ -43,14 +43,14 @@ def statement_of(steps: object) -> SentStatement | None:
     """
     match getgeneratorlocals(steps) if isgenerator(steps) else None:
         case {"self": cursor, "query": query, "params": one} | {"self": cursor, "statement": query, "params": one}:
-            return SentStatement(text_of(query, cursor.connection), [one or ()], cursor)
+            return SentStatement(text_of(query, cursor), [one or ()], cursor)
         case {"self": cursor, "query": query, "params_seq": many}:
-            return SentStatement(text_of(query, cursor.connection), many if isinstance(many, Sequence) else (), cursor)
+            return SentStatement(text_of(query, cursor), many if isinstance(many, Sequence) else (), cursor)
         case _:
             return None
 
 
-def text_of(query: str | Query | Composable | Interpolation[object], driver: Driver) -> str:
+def text_of(query: str | Query | Composable | Interpolation[object], context: AdaptContext) -> str:
     """Return the text of a query. Of the values in a template, it shows only True."""
     match query:
         case str():
@@ -58,11 +58,11 @@ def text_of(query: str | Query | Composable | Interpolation[object], driver: Dri
         case bytes():
             return query.decode(errors="replace")
         case Composable():
-            return query.as_string(driver)
+            return query.as_string(context)
         case Template():
-            return "".join(text_of(part, driver) for part in query)
+            return "".join(text_of(part, context) for part in query)
         case Interpolation(value=Template() | Composable() as nested):
-            return text_of(nested, driver)
+            return text_of(nested, context)
         case _:
             return "true" if query.value is True else "?"
 

@@ -190,7 +190,8 @@ class Session(asyncpg.Connection):
         """
         if self.watch is not None:
             self._check_statement(query)
-            self.watch.check(query, None)
+            # Only SQLAlchemy, whose statement is already running, shows the values later.
+            self.watch.check(query, None if self.watch.running else ())
             self.watch.use()
         return await super()._prepare(query, *args, **options)  # type: ignore[misc]
 

@@ -80,7 +80,7 @@ def test_behind_a_pooler_only_a_local_setting_is_allowed(project, sql, tables, d
 @pytest.mark.postgres
 @pytest.mark.pgbouncer
 def test_behind_a_pooler_bound_values_and_other_cursors_are_seen(project, sql, tables, database):
-    ways = ["async_session", "asyncpg", "client_cursor", "raw"]
+    ways = ["async_session", "asyncpg", "client_cursor", "prepared", "raw"]
     with closing(SyncApp(App(broker=database.dsn), subscribe=False, wait=PATIENCE)) as events:
         for way in ways:
             for is_local in (True, False, None):

@@ -21,6 +21,8 @@ from streamfw.orm.statement_effects import NAMED_LOCKS, Effect, parse_statement
         ("select * from a lock in share mode", "LOCK", "a"),
         ("lock table a", "LOCK", "a"),
         ("select 1 into @n;", "READ", ""),
+        ("copy (select * from a) to stdout", "READ", "a"),
+        ("copy (delete from a returning id) to stdout", "WRITE", "a"),
         ("reset role", "STATE", ""),
     ],
 )

@@ -5,6 +5,8 @@ from typing import Annotated
 
 import psycopg
 from psycopg.rows import dict_row
+from psycopg.sql import SQL
+from psycopg.types.json import JsonbDumper
 from psycopg.types.string import TextLoader
 
 from streamfw import App, Publisher, current_connection, subscriber
@@ -97,6 +99,8 @@ async def sell(habit: str, conn: psycopg.AsyncConnection, receipts: Annotated[Pu
         case "settings":
             conn.row_factory = dict_row
             conn.adapters.register_loader("int4", TextLoader)
+            conn.adapters.register_dumper(dict, JsonbDumper)
+            await conn.execute(SQL("select {}").format({"a": 1}))
             conn.add_notice_handler(notices.append)
             conn.add_notify_handler(notices.append)
             conn.prepare_threshold = 0

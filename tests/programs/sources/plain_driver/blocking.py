@@ -5,6 +5,8 @@ from typing import Annotated
 
 import psycopg
 from psycopg.rows import dict_row
+from psycopg.sql import SQL
+from psycopg.types.json import JsonbDumper
 from psycopg.types.string import TextLoader
 
 from streamfw import App, SyncPublisher, current_connection, subscriber
@@ -95,6 +97,8 @@ def sell(habit: str, conn: psycopg.Connection, receipts: Annotated[SyncPublisher
         case "settings":
             conn.row_factory = dict_row
             conn.adapters.register_loader("int4", TextLoader)
+            conn.adapters.register_dumper(dict, JsonbDumper)
+            conn.execute(SQL("select {}").format({"a": 1}))
             conn.add_notice_handler(notices.append)
             conn.add_notify_handler(notices.append)
             conn.prepare_threshold = 0

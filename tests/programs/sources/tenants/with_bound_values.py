@@ -23,6 +23,15 @@ async def with_asyncpg(visit: Visit, db: Transaction) -> None:
     await db.execute(insert(visit))
 
 
+@subscriber("prepared", **OPTIONS)
+async def with_prepared_statement(visit: Visit, db: Transaction) -> None:
+    if visit[1]:
+        await (await db.prepare("select set_config('search_path', $1, true)")).fetch("acme")
+    elif visit[1] is not None:
+        await (await db.prepare("select set_config('search_path', $1, $2)")).fetch("acme", False)
+    await db.execute(insert(visit))
+
+
 @subscriber("async_session", **OPTIONS)
 async def with_async_session(visit: Visit, session: AsyncSession) -> None:
     if (is_local := visit[1]) is not None:
@@ -44,4 +53,6 @@ def with_client_cursor(visit: Visit, conn: psycopg.Connection) -> None:
     conn.execute(insert(visit))
 
 
-app = App(with_asyncpg, with_async_session, with_raw_connection, with_client_cursor, name="tenants")
+app = App(
+    with_asyncpg, with_prepared_statement, with_async_session, with_raw_connection, with_client_cursor, name="tenants"
+)
