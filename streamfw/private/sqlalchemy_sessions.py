@@ -25,7 +25,7 @@ SESSION_PARAMETER: Final = PrivateParts(
     },
 )
 _REPLACED_METHODS: Final = ("_autobegin_t", "_close_impl")
-_OWN_PACKAGES: Final = ("sqlalchemy", "streamfw", "streamfw_postgres")  # they report what they send
+_OWN_PACKAGES: Final = ("sqlalchemy", "streamfw")  # they report what they send
 
 
 class WorkRecorder(Protocol):
@@ -62,10 +62,14 @@ class RecordedConnection(Connection):
         """Run statements of the store, such as a publish. `CallerConnection.run` finds this method by its name."""
         if writes and self.recorder is not None:
             self.recorder.record_write()
-        return await work()
+        was_executing, self._is_executing = self._is_executing, True
+        try:
+            return await work()
+        finally:
+            self._is_executing = was_executing
 
     def _execute_context(self, dialect: Any, constructor: Any, statement: Any, *args: Any, **kwargs: Any) -> Any:
-        self._is_executing = True
+        was_executing, self._is_executing = self._is_executing, True
         try:
             result = super()._execute_context(dialect, constructor, statement, *args, **kwargs)
         except BaseException:
@@ -73,7 +77,7 @@ class RecordedConnection(Connection):
                 self.recorder.record_other_work()
             raise
         finally:
-            self._is_executing = False
+            self._is_executing = was_executing
         if self.recorder is not None:
             self.recorder.record_statement(str(statement), result)
         return result

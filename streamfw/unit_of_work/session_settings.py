@@ -82,12 +82,12 @@ def refuse_change_in_shared_commit(sql: str, values: BoundValues, dialect: str) 
         refuse_effect("a handler changes a setting of its connection, so it cannot share its transaction")
 
 
-def refuse_change_behind_pooler(sql: str, values: BoundValues) -> None:
+def refuse_change_behind_pooler(sql: str, values: BoundValues, dialect: str) -> None:
     """Fail the handler's attempt if `sql` changes a session of Postgres that a pooler gives to other clients.
 
     A reset is no remedy there, because it would also remove the settings of the pooler.
     """
-    if changes_session(sql, values, "postgresql"):
+    if changes_session(sql, values, dialect):
         refuse_effect(
             "a handler changes a setting of its connection, which the pooler would pass on to other clients: use "
             "`set local` or set_config(.., true), inside a transaction"

@@ -388,7 +388,9 @@ class AppDeliveryConformance(AppKit):
             await handled.wait()
             return await app.publish(f"{name}.out", 2)
 
-        @subscriber(name, transactional=capabilities.transactions)
+        is_transactional = capabilities.transactions and capabilities.publishing_transactions
+
+        @subscriber(name, transactional=is_transactional)
         async def handle(number: int) -> None:
             # Message 1 is published while the handler still runs, and message 2 only after its commit.
             tasks.extend(
@@ -412,7 +414,7 @@ class AppDeliveryConformance(AppKit):
             await self.until(lambda: received >= accepted, "what was accepted is delivered")
             assert len(tasks) == 2, "the handler ran once"
         assert received == accepted
-        assert isinstance(results[1], Rejected) is (capabilities.transactions and capabilities.publishing_transactions)
+        assert isinstance(results[1], Rejected) is is_transactional
 
     async def test_the_same_app_runs_again(self, broker: Broker, name: str) -> None:
         handled: list[int] = []

@@ -13,6 +13,7 @@ from streamfw.discarding import discard, purge
 from streamfw.jobs import Jobs
 from streamfw.jobs.sender import JobSender
 from streamfw.memory import MemoryBroker
+from streamfw.unit_of_work import after_commit
 from tests.features.unique.test_unique_expiry import url  # noqa: F401 - a fixture
 from tests.helpers import eventually
 
@@ -39,7 +40,7 @@ class Shop:
 
         @subscriber("requests", transactional="db")
         async def request(number: int) -> None:
-            await self.app.publish("q", number, message_id="id")
+            await after_commit(lambda: self.app.publish("q", number, message_id="id"))
 
         async def stall(message, call_next):
             answer = await call_next(message)

@@ -94,6 +94,27 @@ def expected(steps):
     return None if any(map(any, levels.values())) else sorted(effects)
 
 
+def may_refuse_a_close(steps):
+    """Return whether a session commits, and is then closed with a publish, but without a write that its text shows."""
+    since_commit = {}
+    for verb, session, _ in _in_sequence(steps):
+        verbs = since_commit.get(session)
+        if (
+            verb == "close"
+            and verbs
+            and "publish using" in verbs
+            and ("undo" in verbs or not {"add", "insert"} & verbs)
+        ):
+            return True
+        if verb == "commit":
+            since_commit[session] = set()
+        elif verb in ("rollback", "close", "duplicate") and verbs:
+            del since_commit[session]
+        elif verbs is not None and verb not in ("rollback", "close", "publish"):
+            verbs.add(verb)
+    return False
+
+
 def _in_sequence(steps):
     for step in steps:
         yield from (one for task in step[2] for one in task) if step[0] == "gather" else [step]

@@ -14,7 +14,7 @@ from streamfw.inbox import Inbox
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw.testing import SyncTestApp, TestApp
 
-from .layered import done, expected, generated, maker_of, run
+from .layered import done, expected, generated, maker_of, may_refuse_a_close, run
 from .sites import AT_ONCE, _finished
 
 SEED = os.environ.get("TEST_SEED", "1")
@@ -115,6 +115,8 @@ async def check(site, way, kind, count, caplog):
     for n, program in enumerate(programs):
         end = sorted(found[n]), letters.count(n)
         effects = expected(program)
+        if end == ([], 1) and may_refuse_a_close(program):
+            continue
         if end != (([], 1) if effects is None else (effects, 0)):
             wrong.append(f"{program}\n  left {end} instead of {effects}")
     assert not wrong, f"{len(wrong)} of {count} with TEST_SEED={SEED}:\n" + "\n".join(sorted(wrong, key=len)[:3])

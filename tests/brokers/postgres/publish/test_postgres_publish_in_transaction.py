@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from streamfw import App, Backoff, Message, subscriber
+from streamfw import App, Backoff, Message, outside_transaction, subscriber
 from streamfw.errors import Rejected, TooLarge
 from streamfw_postgres import PostgresBroker, Transaction
 from streamfw_postgres.queue import Form
@@ -117,12 +117,13 @@ async def test_a_delay_begins_when_it_is_published_and_a_request_is_answered(bro
     assert times["handled"] - times["published"] >= 0.5
 
 
-async def test_another_broker_gets_it_at_once(broker: PostgresBroker) -> None:
+async def test_another_broker_gets_it_at_once_outside_of_the_transaction(broker: PostgresBroker) -> None:
     received: list[Any] = []
 
     @subscriber("orders", transactional=True, attempts=1)
     async def ship(order: int) -> None:
-        await app.publish("events", order, broker="other")
+        with outside_transaction():
+            await app.publish("events", order, broker="other")
         raise ValueError("rolled back")
 
     @subscriber("events", broker="other")
