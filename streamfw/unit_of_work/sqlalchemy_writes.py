@@ -33,7 +33,6 @@ class Writes:
     is_aborted = False
     has_published = False
     follows_work = False
-    encloses_sessions = False
     is_fixture = False
     _earlier_count = 0
     _session: ref[SessionTransaction] | None = None
@@ -68,7 +67,6 @@ class Writes:
     def enclose(self, transaction: SessionTransaction, is_fixture: bool) -> None:
         """Take note that the transaction of a session begins inside this one."""
         self._session, self._earlier_count, self.is_fixture = ref(transaction), self.count, is_fixture
-        self.encloses_sessions = True
 
     def has_recent(self) -> bool:
         """Return whether a recent write stands."""

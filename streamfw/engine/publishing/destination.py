@@ -35,7 +35,8 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     - `tracked`: the publish middleware `Tracked` keeps a copy of each message in another broker. `trackers`: all such
       middleware of the app.
     - `database_keys`: what identifies the database of each broker of the app, by the broker's name.
-    - `caller_database`: the same for the database in which ``using=`` stores the messages for this broker.
+    - `simulated`: the brokers that a test keeps in memory. They have their databases' keys, but take no lock there.
+    - `caller_database`: the keys of the database in which ``using=`` stores the messages for this broker.
     """
 
     broker: str
@@ -51,6 +52,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     tracked: bool
     trackers: Sequence[Tracked] = ()
     database_keys: Mapping[str, DatabaseKeys] = {}
+    simulated: frozenset[str] = frozenset()
     caller_database: DatabaseKeys = UNKNOWN_DATABASE
 
     @property

@@ -90,8 +90,10 @@ class EscapeChecks:
         unit = CURRENT_UNIT.get(None)
         if unit is None:
             if using is None:
-                keys = self._destination.database_keys
-                target = UNKNOWN_DATABASE.union(*(keys.get(broker, ()) for broker in brokers))
+                keys, simulated = self._destination.database_keys, self._destination.simulated
+                target = UNKNOWN_DATABASE.union(
+                    *(keys.get(broker, ()) for broker in brokers if broker not in simulated)
+                )
                 check_effect(action, caller_database, self._can_join, target)
             return
         if not is_handler_running(unit):

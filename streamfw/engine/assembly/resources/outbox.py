@@ -96,6 +96,7 @@ class OutboxSetup:
         for tracked in trackers:
             tracked.attach(app_name, stores, self._waiting)
             tracked._configured_aliases = app.settings.outbox_aliases
+        simulated = frozenset(name for name, broker in self.brokers.items() if isinstance(broker, SimulatedDatabase))
         database_keys = {name: keys_of_broker(broker) for name, broker in self.brokers.items()}
         destinations: dict[str, Destination] = {}
         for name, broker in self.brokers.items():
@@ -118,6 +119,7 @@ class OutboxSetup:
                 tracked=bool(trackers) and name not in {*stores, *(tracker.store for tracker in trackers)},
                 trackers=trackers,
                 database_keys=database_keys,
+                simulated=simulated,
                 caller_database=database_keys[name if caller_outbox is None else caller_outbox.store],
             )
         return destinations
