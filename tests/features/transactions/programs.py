@@ -3,8 +3,11 @@
 A program is a list of steps. Writes, events and `after_commit` steps have numbers that no other program has.
 
 The model keeps the numbers of a savepoint unless that is rolled back. A program that raises keeps nothing, and
-``COMMIT`` does nothing. After an *abuse*, such as a caught error, databases and ORMs differ in whether the handler can
-go on. Then the model allows two ends: done with all that it has kept, or a dead letter with nothing.
+``COMMIT`` does nothing. A rollback fails the attempt, unless it is that of a session with nothing to undo but its open
+savepoints.
+
+After an *abuse*, such as a caught error, databases and ORMs differ in whether the handler can go on. Then the
+model allows two ends: done with all that it has kept, or a dead letter with nothing.
 """
 
 import asyncio
@@ -104,24 +107,31 @@ async def run(program, attempt, access, slow, committed):
             return DeadLetter()
 
 
-def allowed(program):
+def allowed(program, is_session):
     """Return the ends that the model allows. Each is whether there is a dead letter, and the effects."""
     used = set()
+    levels = [[]]  # the effects of the transaction, and of each open savepoint
 
-    def kept(steps):
-        effects = []
+    def take(steps):
         for step in steps:
             used.add(step[0])
             if step[0] == "savepoint":
-                inner = kept(step[1])
-                effects += inner if step[2] == "release" else []
+                levels.append(own := [])
+                take(step[1])
+                if levels[-1] is own:
+                    levels.pop()
+                    levels[-1] += own if step[2] == "release" else []
             elif step[0] in EFFECTS:
-                effects.append(step)
-        return effects
+                levels[-1].append(step)
+            elif step[0] == "sql rollback" or (step[0] == "rollback" and (levels[0] or not is_session)):
+                used.add("fatal rollback")
+            elif step[0] == "rollback":
+                del levels[1:]
 
-    effects, dead = sorted(kept(program.steps)), (True, [])
-    ends = {"return": (False, effects), "drop": (False, []), "dead letter": dead}
-    if used & {"rollback", "sql rollback"}:
+    take(program.steps)
+    dead = (True, [])
+    ends = {"return": (False, sorted(levels[0])), "drop": (False, []), "dead letter": dead}
+    if "fatal rollback" in used:
         return [dead, *[ends["drop"]] * ("drop" in (program.first, program.second))]
     second = ends.get(program.second, dead)
     return [ends.get(program.first, second), *[second, dead] * bool(used & set(ABUSES))]

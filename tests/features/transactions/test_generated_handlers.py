@@ -72,7 +72,11 @@ async def check(site, way, kind, count):
         for number in numbers:
             found[number // 1000].append((effect, number))
     ends = [(letters[n], sorted(found[n])) for n in range(count)]
-    wrong = [f"{one}\n  left {end}" for one, end in zip(programs, ends, strict=True) if end not in allowed(one)]
+    wrong = [
+        f"{one}\n  left {end}"
+        for one, end in zip(programs, ends, strict=True)
+        if end not in allowed(one, "session" in kind)
+    ]
     assert not wrong, f"{len(wrong)} of {count} with TEST_SEED={SEED}:\n" + "\n".join(sorted(wrong, key=len)[:3])
 
 

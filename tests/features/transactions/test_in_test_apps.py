@@ -130,7 +130,7 @@ async def test_undone_work_leaves_nothing(site, way, kind, repeats):
     async with site.subscriber(kind, work, attempts=1, middleware=[repeat] * repeats) as (handler, [orm]):
         events = await published(site, way, handler, orm, range(len(programs)))
 
-    kept = [effect for one in programs for effect in allowed(one)[0][1]]
+    kept = [effect for one in programs for effect in allowed(one, is_session=True)[0][1]]
     for effect, found in zip(EFFECTS, (site.sales(), events, steps), strict=True):
         assert sorted(found) == [number for name, number in kept if name == effect], effect
     if "within" in way and kind == "session":

@@ -177,7 +177,8 @@ async def test_a_cancel_in_a_chain_fails_only_an_uncommitted_message(shop, monke
 
     monkeypatch.setattr(transaction, "run_script", cancelled_once)
     service = Service(shop, orm, source)
-    await service.work_off(attempts=1 + repeats)
+    # A commit in doubt counts as a lost connection. If it has removed the message, nothing is left to acknowledge.
+    await service.work_off(acked=COUNT - (source == "own queue" and not repeats), attempts=1 + repeats)
     assert (sorted(await shop.sales()), len(service.calls), cancels) == (list(range(COUNT)), COUNT + repeats, [])
 
 
