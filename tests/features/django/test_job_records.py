@@ -42,8 +42,9 @@ except ValueError as error:
 
 with transaction.atomic():
     Order.objects.create()
-    assert web.jobs.cancel(second), "on SQLite it joins, because it would wait for this transaction"
-    assert web.jobs.get(second).state == "cancelled"
+    using = None if connection.vendor == "sqlite" else connection
+    assert web.jobs.cancel(second, using=using), "on SQLite it joins, because it would wait for this transaction"
+    assert web.jobs.get(second, using=using).state == "cancelled"
 with transaction.atomic():
     third = web.publish("mail", 3)
     assert web.jobs.cancel(third), "without a write before it, it is no part of the transaction"
