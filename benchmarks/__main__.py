@@ -1,7 +1,5 @@
 """Measure scenarios, or write the pages with `render`. A run resumes where the last one stopped."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -4,8 +4,6 @@ A test starts the app in memory, publishes one message, checks that its handler 
 either declared anew in each test, or declared once, as at the level of a module. No side uses a server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import statistics

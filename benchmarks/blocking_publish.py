@@ -6,8 +6,6 @@ server. The default is a temporary SQLite file: set ``TMPDIR=/dev/shm``, or the 
 must name a database for tests, because the tables and messages stay there.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import tempfile

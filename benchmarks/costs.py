@@ -4,8 +4,6 @@ Only the windows of a case count. Round trips are those of asyncpg in this proce
 Python call. A slow machine combines more messages in a statement, and so lowers the counts of steady traffic.
 """
 
-from __future__ import annotations
-
 import argparse
 import cProfile
 import pstats

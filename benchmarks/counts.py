@@ -6,8 +6,6 @@ nor the end of an app is in it. The pump's clock stands still, for it decides by
 same code gives the same count on every machine, and a test compares it with `baseline.json`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

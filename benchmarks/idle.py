@@ -1,7 +1,5 @@
 """CPU of 200 idle subscribers and of their server: ``python -m benchmarks.idle redis`` or ``nats``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -4,8 +4,6 @@ Each listener has a task, and the messages go to the keys in turn. The time incl
 memory, where the listeners have the largest share of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import sys

@@ -6,8 +6,6 @@ Each side connects, and a read ends when all letters are back in their queue. pi
 loses their order on a quorum queue. It requeues in transactions of 100. "page" reads as the dashboard does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import statistics

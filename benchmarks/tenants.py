@@ -5,8 +5,6 @@ handler has 8 workers, an order by key, and a transaction in Postgres, which is 
 With ``--visits``, prints what stays in the process after that many tenants have come and gone.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -5,8 +5,6 @@ Each neighbour is first resolved alone. Beside streamfw it must keep that versio
 conflict falls back to an older release in silence. Needs uv; `make lowest` runs it.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

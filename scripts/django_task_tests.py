@@ -7,8 +7,6 @@ Our backend replaces the dummy one. It also replaces the immediate one, with a `
 code is 1 if a case fails that `DIFFERENT` does not explain.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

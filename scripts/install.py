@@ -4,8 +4,6 @@ The arguments are those of ``pip install``. ``--group NAME`` also works with a p
 With the variable ``UNPINNED=1``, the newest allowed versions are installed instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """Tables of the options that functions take as ``**options``, with their types and defaults from the source."""
 
-from __future__ import annotations
-
 import builtins
 import html
 import importlib.util

@@ -7,8 +7,6 @@ The site shows the whole docstring instead, see site_links.py. The tables of opt
 `--check` writes nothing and ends with 1 where a page is not up to date.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import itertools

@@ -3,8 +3,6 @@
 `--check` writes nothing and ends with 1 where a page is not up to date.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

@@ -3,8 +3,6 @@
 The file for Postgres comes from the catalog of a migrated database, so it has only the live version of each function.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

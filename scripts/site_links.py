@@ -5,8 +5,6 @@ docs/ is added under files/. A source file, or a folder of them, becomes one pag
 of the API pages become their whole docstrings. GitHub's warnings become coloured boxes.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable

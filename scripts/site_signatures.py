@@ -1,7 +1,5 @@
 """An extension of Griffe that completes the signatures on the site."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import griffe

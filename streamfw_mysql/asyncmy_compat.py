@@ -10,8 +10,6 @@ next newer one, and mends these defects:
   cancellation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

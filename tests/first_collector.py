@@ -4,8 +4,6 @@ That worker rewrites the assertions of changed files, and scans the source for H
 disk. In a new checkout they are half of the work of collecting, which every worker would do at the same time.
 """
 
-from __future__ import annotations
-
 import fcntl
 
 import pytest

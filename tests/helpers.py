@@ -1,7 +1,5 @@
 """Helpers for many tests."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math

@@ -3,8 +3,6 @@
 Without it the garbage collector finds the connection, some tests later: those fail that have nothing to do with it.
 """
 
-from __future__ import annotations
-
 import traceback
 import weakref
 from asyncio import selector_events

@@ -1,7 +1,5 @@
 """A plugin that refuses a server to a test without that server's marker."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

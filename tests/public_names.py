@@ -1,7 +1,5 @@
 """Reads `docs/reference/public-names.txt`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import NamedTuple

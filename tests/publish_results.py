@@ -1,7 +1,5 @@
 """The result of each payload of a `publish_many`, for tests in which some are refused."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 
 from streamfw.errors import PublishError

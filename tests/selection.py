@@ -1,7 +1,5 @@
 """A plugin that gives each case its command and its broker. README.md in this folder explains the markers."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections import Counter, defaultdict

@@ -5,8 +5,6 @@ half of these places, and `all` stalls at each. It also stops the loop before th
 the clock itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Helpers that read a running app for the benchmarks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

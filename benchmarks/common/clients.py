@@ -1,7 +1,5 @@
 """The libraries through which a shop writes its rows. All sides of a comparison get the same one."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
@@ -18,7 +16,7 @@ from .marks import WORKERS
 from .orders import Order
 
 ASYNCPG, ORM = "asyncpg", "SQLAlchemy"
-Db: TypeAlias = "asyncpg.Connection | AsyncSession"
+type Db = asyncpg.Connection | AsyncSession
 Sell: TypeAlias = Callable[[Order], Awaitable[None]]
 Write: TypeAlias = Callable[[Db, Order], Awaitable[None]]
 

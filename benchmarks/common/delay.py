@@ -3,8 +3,6 @@
 It uses ``select``, because the timers of event loops count whole milliseconds.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import subprocess

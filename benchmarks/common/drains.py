@@ -4,8 +4,6 @@ The loop by hand claims, handles and settles in turn. Its workers are tasks that
 claim while it makes the next, so it gains from a spare core. The first tenth is not measured.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The message, the handlers and the middleware that every scenario without a server uses."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Annotated, Any
 

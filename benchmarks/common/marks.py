@@ -1,7 +1,5 @@
 """An outbox and an inbox by hand. They store what streamfw stores of a message, with the fewest indexes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager

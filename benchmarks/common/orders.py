@@ -1,7 +1,5 @@
 """The messages and handlers of the scenarios on Kafka and RabbitMQ."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -1,7 +1,5 @@
 """A Postgres queue to drain: the server, the rows, and what a person would write by hand with the same statements."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """RabbitMQ queues to read and to fill: the server, the messages, and what it says of them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Iterator

@@ -4,8 +4,6 @@ It uses only the contract of `streamfw.broker`, so it runs on every broker. Its 
 that of the broker's package. The service's cost above it is that of the runtime.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Handlers that count what they get."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

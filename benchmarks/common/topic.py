@@ -1,7 +1,5 @@
 """A Kafka topic to read and to fill: the server, the records, and what a person would write by hand with aiokafka."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

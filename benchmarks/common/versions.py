@@ -1,7 +1,5 @@
 """Asks for the versions of servers that variables can replace, as facts of a scenario."""
 
-from __future__ import annotations
-
 import aiormq
 
 from tests.services.mysql import MySql

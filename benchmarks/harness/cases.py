@@ -4,8 +4,6 @@ A case opens a `Window` around what counts: from the start of the work to the la
 the last handler would flatter whoever settles late.)
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable, Sequence

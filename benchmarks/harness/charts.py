@@ -3,8 +3,6 @@
 The background is transparent, and each colour can be read on white and on black, so one file serves both themes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from html import escape
 

@@ -4,8 +4,6 @@
 ``docs/project/benchmarks.json``, from which the pages are rendered.
 """
 
-from __future__ import annotations
-
 import datetime
 import functools
 import hashlib

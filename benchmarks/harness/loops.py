@@ -1,7 +1,5 @@
 """Event loops by name."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any

@@ -5,8 +5,6 @@ sample, and resumes with the samples that are missing. A sample that other work 
 next round, and costs no other sample.
 """
 
-from __future__ import annotations
-
 import math
 import traceback
 from collections.abc import Callable, Sequence

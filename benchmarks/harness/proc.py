@@ -4,8 +4,6 @@ A process's CPU clock counts all its threads in nanoseconds. What it has reaped 
 ticks, so a backend of Postgres that ends within a window stays in it.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

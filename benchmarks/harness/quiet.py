@@ -8,8 +8,6 @@ On a virtual machine that is never quiet, `steal` disregards up to that share of
 sample records what others used, and the page counts the samples above `ALLOWED`.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import time

@@ -1,7 +1,5 @@
 """The pages, from docs/project/benchmarks.json. A scenario without a published run is absent from them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

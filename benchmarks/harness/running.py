@@ -1,7 +1,5 @@
 """What the command line does with the scenarios."""
 
-from __future__ import annotations
-
 import sys
 import time
 import traceback

@@ -1,7 +1,5 @@
 """Comparisons of figures that have one value per round."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 

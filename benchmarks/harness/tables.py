@@ -1,7 +1,5 @@
 """A run as Markdown."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """pgqueuer, the peer of the Postgres queue."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -7,8 +7,6 @@ handled. ``ACK`` commits after each call of the handler. With ``MANUAL`` and one
 then, for all that came before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -10,8 +10,6 @@ It has ``scenario(loop)``, which returns a `Scenario`. It may have:
 Rendering imports it, so it imports peers only when it runs.
 """
 
-from __future__ import annotations
-
 import pkgutil
 from importlib import import_module
 from types import ModuleType

@@ -1,7 +1,5 @@
 """`streamfw capture` beside Debezium."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Django's tasks on Postgres, beside other backends. All run in one environment with Django 6, which is made once."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """What several readers of the write-ahead log cost, beside one that captures into a broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Emptying the memory broker: the cost of the framework without a server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

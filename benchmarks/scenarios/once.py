@@ -1,7 +1,5 @@
 """Exactly once through the other interfaces: `def` handlers, Django, and Kafka and RabbitMQ with a store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Emptying a Redis stream."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator, Sequence

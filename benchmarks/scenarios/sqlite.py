@@ -1,7 +1,5 @@
 """Emptying an SQLite table."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

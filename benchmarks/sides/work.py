@@ -1,7 +1,5 @@
 """The messages and the two handlers that all sides share."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

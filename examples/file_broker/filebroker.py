@@ -23,8 +23,6 @@ Limitations:
 - It has no `Administration`, so ``streamfw status``, ``peek`` and ``dlq`` say that they cannot work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import itertools

@@ -1,7 +1,5 @@
 """The demo's command line: ``python -m examples.webhooks [--broker URL]``. Exit code 0 only if the sets agree."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -5,8 +5,6 @@ RabbitMQ one process handles the messages and the other stands by, on Kafka each
 this process, and nothing is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

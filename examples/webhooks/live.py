@@ -1,7 +1,5 @@
 """The demo with its dashboard: webhooks arrive in waves until Ctrl-C, and no worker is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The summary in Postgres: where the queue is, so that a webhook's row and the end of its message are one commit."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final, Literal

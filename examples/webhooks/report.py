@@ -1,7 +1,5 @@
 """The result of the demo, from the store and the dead letters, compared with the published messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 

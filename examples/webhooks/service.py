@@ -6,8 +6,6 @@ Events of one repository are handled one after another, in the order GitHub sent
 why all of them come by one queue, and `handle` finds the handler by the type of the event.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The summary in a file: for brokers that keep no tables. Any number of processes of one machine."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import AsyncIterator, Callable, Sequence

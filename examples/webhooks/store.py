@@ -1,7 +1,5 @@
 """The store of the service's summary: in memory, in Postgres, or in a file."""
 
-from __future__ import annotations
-
 import os
 import time
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """The demo's traffic: GitHub's own example webhooks in several rounds, and one truncated body."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A worker of the demo: the service, as a process that ends with the one that started it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

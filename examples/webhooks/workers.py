@@ -1,7 +1,5 @@
 """The service as processes of its own, so that one of them can be killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

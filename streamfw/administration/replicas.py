@@ -8,8 +8,6 @@ A success elsewhere counts only if it came after the failures were reported. Oth
 all processes call would blame the process that noticed it first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ An integration such as Django's can detect mistakes that the core does not know 
 app logs that function's warnings when it starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

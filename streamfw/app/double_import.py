@@ -4,8 +4,6 @@ If ``python worker.py`` runs a module that another module imports as ``worker``,
 execution creates an app, and only the one in ``__main__`` runs.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -7,8 +7,6 @@ changed for 5 s.
 `StuckTaskMonitor` runs the observer for as long as the app runs.
 """
 
-from __future__ import annotations
-
 import logging
 import mmap
 import os

@@ -5,8 +5,6 @@ Users come from FastStream, Celery or FastAPI, and try ``app.include_router(..)`
 module to replace them.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps

@@ -8,8 +8,6 @@ find the calls that use them. A store is a database beside the broker, which can
 lacks.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections import defaultdict

@@ -11,8 +11,6 @@ forwards them to the broker. Its inbox records the ids of handled messages, so t
 `FeatureUses` has the places in the app's source that use each feature.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ For example, ``publish(json.dumps(order))`` sends a JSON string that contains JS
 that it expected an object and got `str`. `double_encoding_hint` adds the likely cause to that error.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final

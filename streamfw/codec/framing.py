@@ -4,8 +4,6 @@ A producer that uses Avro or a schema registry puts a short binary header, the f
 codec fails on it with an obscure error. `framing_of` lets that error name the likely cause.
 """
 
-from __future__ import annotations
-
 from uuid import UUID
 
 

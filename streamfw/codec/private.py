@@ -1,7 +1,5 @@
 """The private name of pydantic that the codecs use. It does not import pydantic."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from streamfw.errors.private_parts import PrivateParts

@@ -7,8 +7,6 @@ task of another framework that wraps the same function, where they would hide th
 to Python's own error, wherever that error passes through streamfw.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Final

@@ -8,8 +8,6 @@ By then, the session may have expired its objects, and a listener for rollbacks 
 programs collect their events. So both are saved at the session's commit, and restored for the listeners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 from functools import partial

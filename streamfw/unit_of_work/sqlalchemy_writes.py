@@ -4,8 +4,6 @@ The listeners of `orm.sqlalchemy_escapes` keep the count. It is read at a publis
 that discards a publish.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from weakref import ref
 

@@ -1,7 +1,5 @@
 """Measures how much CPU time this process would use if it got all that it asks for."""
 
-from __future__ import annotations
-
 import time
 
 _SCHEDULER_STATISTICS = "/proc/thread-self/schedstat"

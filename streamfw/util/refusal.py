@@ -1,7 +1,5 @@
 """Replaces Python's error for a missing method, such as ``__enter__``, by a text with a remedy."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import NoReturn
 

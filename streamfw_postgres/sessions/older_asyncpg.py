@@ -5,8 +5,6 @@ After a cancelled statement, the next one waits until the server has confirmed t
 every later statement raises `CancelledError`. If the connection ends meanwhile, the wait never does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

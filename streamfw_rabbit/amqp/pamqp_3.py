@@ -1,7 +1,5 @@
 """Patches pamqp 3, which aiormq 6 needs. Delete this module when aiormq 6 is no longer supported."""
 
-from __future__ import annotations
-
 import re
 import struct
 

@@ -11,8 +11,6 @@ streamfw's own objects are recognized by their names. The exchange ``<name>.kept
 our dead letters.
 """
 
-from __future__ import annotations
-
 from streamfw.errors import BrokerClosed, BrokerError
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import ChannelGone

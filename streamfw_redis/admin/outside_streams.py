@@ -5,8 +5,6 @@ client may write to the plain key ``orders``. On a single server the two would b
 get the other's messages, without any error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The conformance suite over KafkaBroker, on a real node."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The conformance suite over MemoryBroker."""
 
-from __future__ import annotations
-
 import pytest
 
 from streamfw.broker import Broker

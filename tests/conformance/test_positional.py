@@ -1,7 +1,5 @@
 """The conformance suite over the synthetic log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The conformance suite over PostgresBroker, on the newest server and the oldest that is tested."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The conformance suite over the synthetic broker that pushes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

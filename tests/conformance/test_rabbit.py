@@ -1,7 +1,5 @@
 """The conformance suite over RabbitBroker, on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,8 +1,6 @@
 """The conformance suite where each name is a stream of RabbitMQ. Publishing is the same as to its queues, so it is left
 to their suite."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The suite itself: each of these faults, put into a sound broker, is found by the test that is there for it."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Handlers that the tests of processes run: at module level, where a process finds them; and little to import."""
 
-from __future__ import annotations
-
 import contextvars
 import os
 import signal

@@ -1,7 +1,5 @@
 """``streamfw run`` as real processes, for the tests of the command line."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

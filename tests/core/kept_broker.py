@@ -1,7 +1,5 @@
 """A broker whose messages outlive a command, and commands on it."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

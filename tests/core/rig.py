@@ -5,8 +5,6 @@ final settlement, by position). What a pump must never do is an assertion here: 
 the capabilities do not have, a call after `close`, a cancelled fetch.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

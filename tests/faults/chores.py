@@ -1,7 +1,5 @@
 """Kills processes with periodic work, and with work that moves from queue to queue; see `chores_member`."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

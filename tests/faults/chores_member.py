@@ -4,8 +4,6 @@
 message.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator
 from datetime import datetime

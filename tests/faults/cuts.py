@@ -1,8 +1,6 @@
 """Transports cut under a running app: connections reset or swallowed, backends terminated, the server restarted or
 killed, while one app publishes and handles messages through all of it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Kills two services while an effect in one database leads to an effect in another one; see `tests.faults.shop`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """What an oracle found, and how long things took, as the results show it."""
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from collections.abc import Iterable, Sequence

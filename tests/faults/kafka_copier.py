@@ -3,8 +3,6 @@
 BATCH 0: message by message, with four workers; else batches of that size. Each message takes up to 3 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -4,8 +4,6 @@ three lost, while one app publishes and handles messages through all of it, and 
     python -m tests.faults.kafka_cuts one|three FAULTS MESSAGES [--seed N]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -15,8 +15,6 @@ An *owner* is a partition's epoch in one process: ``<process>.<number>``.
     Z <name>=<count>...                                          the end, and what the source counted
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

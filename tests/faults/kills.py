@@ -1,7 +1,5 @@
 """Worker processes killed with SIGKILL at random moments while messages flow."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -4,8 +4,6 @@ S <nanoseconds> <id> <attempt>     a handler starts
 D <nanoseconds> <id>...            a settlement returned: it is durable
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import time

@@ -1,8 +1,6 @@
 """Files of lines that processes write about themselves, each with one `os.write`: the kernel has it when that returns,
 so a SIGKILL loses none of it. Times in them are of CLOCK_MONOTONIC, which all processes of a machine share."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

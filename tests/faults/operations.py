@@ -1,8 +1,6 @@
 """What operators and developers do to a running service while messages flow: new code by ``--reload``, a SIGHUP that
 replaces its processes one by one, a SIGTERM and another start, a process that is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Members of an ordered subscription on Postgres come, go, are killed and stand still; see `order_member`."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

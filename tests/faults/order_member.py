@@ -3,8 +3,6 @@
 It notes each message in a table, in the transaction that ends the message. Some handlers fail at first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

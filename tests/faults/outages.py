@@ -4,8 +4,6 @@ Each message has one effect: a row that its handler writes in the transaction th
 the table of effects: every published message is in it once. No handler fails, so there are no dead letters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -4,8 +4,6 @@ Faults hit processes that are at work. Each row has to be handled. A transaction
 ordered one keeps the order of each key. Another handler may run again only after a fault of one of its processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

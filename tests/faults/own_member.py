@@ -4,8 +4,6 @@ Transactional handlers note their rows in the table ``effect``, and the others i
 or of `POISONED`, whose row `POISON` kills the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

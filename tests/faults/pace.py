@@ -1,7 +1,5 @@
 """Publishing that keeps pace with faults, so that messages flow during all of them."""
 
-from __future__ import annotations
-
 import asyncio
 
 __all__ = ["Pace"]

@@ -5,8 +5,6 @@ message, and a handler with an inbox reads the row's change. Each of the three m
 The app reaches each member through a proxy, which goes silent when that member is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

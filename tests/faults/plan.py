@@ -1,7 +1,5 @@
 """The faults of a run, chosen before it begins. The machine's speed decides when they happen, never which."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from itertools import cycle, islice

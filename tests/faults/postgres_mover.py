@@ -1,7 +1,5 @@
 """A program that moves messages from one queue to another, in the handler's transaction. Tests kill it."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

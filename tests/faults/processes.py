@@ -1,7 +1,5 @@
 """Processes of a fault suite, with numbered names; each writes its ledger, and what it prints is kept beside it."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

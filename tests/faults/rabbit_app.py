@@ -3,8 +3,6 @@
 python -m tests.faults.rabbit_app URL STREAM_URL LEDGER
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -4,8 +4,6 @@ messages flow through subscribers of every kind; and a process beside it, of the
     python -m tests.faults.rabbit_cuts FAULTS MESSAGES [--seed N]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

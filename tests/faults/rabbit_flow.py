@@ -1,7 +1,5 @@
 """What is published in RabbitMQ's fault suite, by the app itself, and what its publisher was told of it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 The servers and the replicas have their default timeouts, so a round shows how long a queue really stands still.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -12,8 +12,6 @@ All else is an objection: also a channel that ended without a fault, a message o
 before it in its key had ended once, and one that its publisher was told was surely not stored.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping

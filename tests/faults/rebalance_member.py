@@ -5,8 +5,6 @@ test servers allow. MODE is ``single``, ``key`` (ordered by key) or ``batch`` (o
 LEDGER (see `kafka_ledger`); SIGTERM lets it leave politely.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -12,8 +12,6 @@ is the newest that anybody had committed. Why it was repeated follows from what 
 - ``moved``: none of this, the partition was only given to somebody else. There must be none.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import statistics

@@ -3,8 +3,6 @@
 python -m tests.faults.rebalances EVENTS MESSAGES [--mode single|key|batch] [--storm] [--seed N]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

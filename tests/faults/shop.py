@@ -7,8 +7,6 @@ orders (Postgres) --> seller: a row in `sold`, and an event through the outbox -
 A service writes on the transaction's connection, or in joined sessions that it opens and commits by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

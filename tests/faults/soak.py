@@ -8,8 +8,6 @@ After a fix, repeat the suites that run the changed code with --only. The file h
 on a changed source replaces all results.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sqlite3

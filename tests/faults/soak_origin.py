@@ -1,7 +1,5 @@
 """The code and the machine that a run of the soak comes from."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The reliability page. It depends only on the stored results, never on today's source or on git."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The file with the latest run of each fault suite, from which the reliability page is rendered."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

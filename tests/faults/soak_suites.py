@@ -1,7 +1,5 @@
 """The suites of the soak: what one round of each does, and how many rounds it has."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

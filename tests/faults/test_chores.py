@@ -1,7 +1,5 @@
 """Periodic work and chains of queues happen exactly once, whichever process dies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Both services are killed while they work. Neither table has a unique column, so a second effect would show.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

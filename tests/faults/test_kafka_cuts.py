@@ -1,7 +1,5 @@
 """The slices of the Kafka cut suites that every run of the tests takes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

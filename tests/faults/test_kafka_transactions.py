@@ -1,7 +1,5 @@
 """A seeded slice of the transactions' fault suite; the soak runs it in full."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.faults.kafka_transactions import copy_run

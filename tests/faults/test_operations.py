@@ -1,7 +1,5 @@
 """The slice of the operations suite that every run of the tests takes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Every key is handled in order and exactly once, over all processes, whatever happens to them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The slice of the outage suite that every run of the tests takes."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import pytest

@@ -1,7 +1,5 @@
 """Moving messages between queues of one database happens exactly once, whenever the process dies."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

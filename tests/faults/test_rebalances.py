@@ -1,7 +1,5 @@
 """The slice of the rebalance suite that every run of the tests takes, and what its oracle must not overlook."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tracked messages survive their publisher and a consumer that ends without settling."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

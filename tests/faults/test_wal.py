@@ -1,7 +1,5 @@
 """Each change of a table has its effect once and in order, whichever process dies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Publishes tracked messages as fast as it can, and writes down each one whose publish has returned."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

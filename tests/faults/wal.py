@@ -1,7 +1,5 @@
 """Kills processes that follow a table, their connections, and the server; see `wal_member`."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter, defaultdict

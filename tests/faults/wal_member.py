@@ -5,8 +5,6 @@ In the mode ``leader``, one of them reads at a time, and in ``shards``, each rea
 reads all of them from a slot of its own, and the inbox decides who handles a change.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator
 from functools import partial

@@ -5,8 +5,6 @@ an operator restores the server, changes the subject's publication, or migrates 
 equal that of the reference. Only steps that destroy information may cause a difference, and then it has to be reported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import json

@@ -4,8 +4,6 @@ A history is a form, a setup and some steps. During a step, the readers are runn
 writes. After each step, `wal_pair_oracle` judges. ``python -m tests.faults.wal_pair SEED..`` runs single histories.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -4,8 +4,6 @@ Each write has a number, and sets a key to it. The processes of a form are apps 
 the servers. Like a service manager, a `Member` starts its app again when that has stopped with an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

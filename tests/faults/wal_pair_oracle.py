@@ -5,8 +5,6 @@
 - A new gap or copy needs a loss, or a step that leaves a doubt. Without a gap, all processes become green.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Seeded tables of many shapes, and statements that change them."""
 
-from __future__ import annotations
-
 import random
 
 PRELUDE = """

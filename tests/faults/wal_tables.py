@@ -5,8 +5,6 @@ change nothing, and its advice must work. Then every write has to succeed, a mir
 server's own ``copy`` output, and a copied row has to equal the same row from the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import re

@@ -5,8 +5,6 @@ kills the process. Its dead letters stay where they are. FORM is ``lease``, ``ro
 attempts are counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

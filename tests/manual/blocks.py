@@ -3,8 +3,6 @@
 Text that runs keeps the page's line numbers (what is not code is blank lines), so a traceback points into the page.
 """
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import NamedTuple

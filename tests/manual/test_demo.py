@@ -1,7 +1,5 @@
 """The demo as a newcomer runs it: a process of its own, on memory and on an embedded Postgres."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -14,8 +14,6 @@ Conventions of a page:
 Blocks run in an empty directory, with no configuration in the environment.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import importlib

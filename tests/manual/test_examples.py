@@ -1,7 +1,5 @@
 """The examples, each in a copy of its folder, as its head says. test_service.py has `fastapi_orders`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

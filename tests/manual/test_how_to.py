@@ -1,7 +1,5 @@
 """The how-to pages do what they say. Alembic, Sentry and python-dotenv judge their own pages."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

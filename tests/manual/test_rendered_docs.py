@@ -1,7 +1,5 @@
 """Pages that come from code and results are what `make docs` would write now."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

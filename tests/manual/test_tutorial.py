@@ -4,8 +4,6 @@ What the page installs is here already. With ``TEST_TUTORIAL_INSTALL`` set to th
 the reader makes a new environment and installs from there.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -4,8 +4,6 @@ The conformance suite is the example's `test_filebroker.py`, run here; beside it
 suite does not ask: the registration, and processes that die.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import shlex

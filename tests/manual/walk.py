@@ -13,8 +13,6 @@ A comment such as ``<!-- stop -->`` calls the reader's method of that name. Conv
 - ```` ```console no-run="REASON" ````: is not typed.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Certificates for test servers on loopback, by openssl."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The server processes that this process has started, and the end of any server process."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Any
 

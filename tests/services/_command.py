@@ -1,7 +1,5 @@
 """Running a command with a test server that is there for as long as the command runs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

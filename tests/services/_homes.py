@@ -1,7 +1,5 @@
 """Home directories of test servers, used by several processes and removed by the last one."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

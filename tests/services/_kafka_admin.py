@@ -1,7 +1,5 @@
 """An independent look at a Kafka server: its nodes, topics and leaders."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A Kafka cluster for tests in a home directory: how to reach it, and its life."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

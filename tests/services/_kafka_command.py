@@ -1,7 +1,5 @@
 """``python -m tests.services.kafka``: a Kafka node for a command, and for as long as the command runs."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Annotated

@@ -5,8 +5,6 @@ Java. Beside the jars is an archive of the classes that a server loads (class da
 instead of 2.3 s. Without Maven, what is cached is used.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import re

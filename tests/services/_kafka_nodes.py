@@ -4,8 +4,6 @@ What a node is and does is in its directory, so that any process can find, signa
 ``pid`` (of the process that makes ``data``, then of the server), ``server.log`` and ``data``.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import time

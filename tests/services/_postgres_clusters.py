@@ -1,7 +1,5 @@
 """New data directories for Postgres. A process runs `initdb` once per version, because a copy costs a tenth of that."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import struct

@@ -3,8 +3,6 @@
 The nodes have the server's default timeouts.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from streamfw_postgres.embedded.steps import Steps, run

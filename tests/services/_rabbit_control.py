@@ -4,8 +4,6 @@
 listens on (`SCRIPT`), and an answer takes 0.1 ms. It is there once the node has booted.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from pathlib import Path

@@ -9,8 +9,6 @@ The variables are those of https://www.rabbitmq.com/docs/configure. Debian's pro
 package's account and read ``/etc/rabbitmq``; those in ``/usr/lib/rabbitmq/bin`` do neither.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -5,8 +5,6 @@ mounts of its own, which end with it: /proc, /dev, and all that is beside the no
 whatever looks at the node from outside, by its files, its socket and its processes, finds what it finds of others.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The service of a RabbitMQ node, and how to reach it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Vhosts for tests: each with a user that may do everything in it, and nothing elsewhere."""
 
-from __future__ import annotations
-
 import base64
 import json
 import secrets

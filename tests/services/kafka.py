@@ -8,8 +8,6 @@ request only.
     python -m tests.services.kafka fetch                   # only fetch the server's programs
 """
 
-from __future__ import annotations
-
 import secrets
 import signal
 import subprocess

@@ -6,8 +6,6 @@ a user that may create databases and users. Tests that stop a server still start
 ``python -m tests.services.mysql run -- COMMAND`` runs a command with a server. In its arguments, {url} becomes the URL.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -4,8 +4,6 @@
 ``python -m tests.services.nats run -- COMMAND...`` runs a command beside one. {url} in its arguments becomes the URL.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Two members of a real Patroni with one etcd, on loopback. Only the soak installs and uses them."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

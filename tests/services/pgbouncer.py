@@ -1,7 +1,5 @@
 """A PgBouncer between a test and its database."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

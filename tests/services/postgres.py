@@ -8,8 +8,6 @@ Tests reach the databases of `Databases` as their owner, a plain role that may a
 uses `Postgres.administer` or `Postgres.as_superuser`, or starts a server of its own.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

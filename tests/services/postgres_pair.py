@@ -9,8 +9,6 @@
 The two servers keep their ports, and swap their roles in `promote`. No step blocks the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

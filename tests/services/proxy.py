@@ -16,8 +16,6 @@ A silent outage is `hang` with `black_hole`, and a failover behind one address i
 All but the entering and leaving is immediate and called from the event loop's thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

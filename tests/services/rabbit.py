@@ -7,8 +7,6 @@ of the shared node. With `TEST_RABBITMQ_MANAGEMENT_URL` (``http://user:password@
 has a vhost there; without it all use the one of the URL.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

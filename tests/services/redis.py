@@ -3,8 +3,6 @@
 ``python -m tests.services.redis run -- COMMAND...`` runs a command beside one. {url} in its arguments becomes the URL.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -3,8 +3,6 @@
 A node counts as failed only while a test waits for an election, so a busy machine causes no failover.
 """
 
-from __future__ import annotations
-
 import secrets
 import signal
 import threading

@@ -1,7 +1,5 @@
 """`eventually`: the one way in which tests wait."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.helpers import eventually, eventually_blocking, worked_off

@@ -1,7 +1,5 @@
 """The Kafka servers that tests stand on: their faults, their cleanup and their errors."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

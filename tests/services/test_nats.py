@@ -1,7 +1,5 @@
 """The NATS servers of the tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import psutil

@@ -1,7 +1,5 @@
 """The servers that tests stand on: their faults, their cleanup and their errors."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """The proxy's faults, seen from both its ends."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

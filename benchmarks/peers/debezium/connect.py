@@ -1,7 +1,5 @@
 """Runs Debezium in Kafka Connect, for the benchmark and for the tests that compare events."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

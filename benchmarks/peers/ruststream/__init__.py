@@ -5,8 +5,6 @@ fills it with `WARM` rows more than it measures, and calls `drain`. The ids star
 `benchmarks.common.queue.Job` as JSON, with the id of its row.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import shutil

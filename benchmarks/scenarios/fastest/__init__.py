@@ -1,7 +1,5 @@
 """streamfw beside the usual library, the fastest ones and a loop by hand, with a real handler and an empty one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """The works, and the sides that do each."""
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass, replace
 
 from benchmarks.common.drains import OURS

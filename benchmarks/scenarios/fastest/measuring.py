@@ -1,7 +1,5 @@
 """One sample of a side."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

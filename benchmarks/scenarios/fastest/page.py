@@ -1,7 +1,5 @@
 """The tables of the benchmarks' page, the README and the page on sizing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from benchmarks.harness import CaseResult, Run

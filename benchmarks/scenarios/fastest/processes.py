@@ -1,7 +1,5 @@
 """The environment of the sides, and their processes."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The servers. Each prepares a backlog for a side, and says when all of it is settled."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from abc import ABC, abstractmethod

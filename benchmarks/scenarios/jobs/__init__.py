@@ -1,7 +1,5 @@
 """Jobs whose states and results are stored, beside other task queues."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

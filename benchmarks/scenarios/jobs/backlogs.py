@@ -1,7 +1,5 @@
 """Each library publishes a backlog of jobs, and then empties it. The first tenth warms it up."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

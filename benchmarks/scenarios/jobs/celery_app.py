@@ -1,7 +1,5 @@
 """The app of Celery's worker. Its guide to optimizing advises a large prefetch for short tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import Celery

@@ -1,7 +1,5 @@
 """Reading and filling a Kafka topic, beside FastStream and a hand-written loop with the same client."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """The jobs of the Kafka scenario. `bootstrap` is the address of the server, and `pid` its process."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The outbox and its relay, beside loops by hand and faststream-outbox."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ An order is written into the table ``sale`` and announced in the same transactio
 RabbitMQ.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

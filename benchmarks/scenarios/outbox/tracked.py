@@ -1,7 +1,5 @@
 """Messages through RabbitMQ, from the publish to the acknowledgement, with and without a copy in Postgres."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

@@ -1,7 +1,5 @@
 """The whole path: an order and its event in one transaction, the relay, and a handler that writes a row once."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The path by hand, with asyncpg, aiokafka and aiormq. It has one reader of the outbox, so it locks no rows."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The two loads. Each raises `AssertionError` unless every order has one sale, one shipment and one mark."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """The path with streamfw. Each role is an app, so none wakes another within the process."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 

@@ -1,7 +1,5 @@
 """The path with FastStream, faststream-outbox and the inbox by hand. An event's id is its correlation id."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The roles that each way of writing the path supplies."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Postgres: the queue table in both forms and a service's own table, beside loops by hand and other queues."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Draining and filling the queue table, by an app and by hand with the very same statements."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -1,7 +1,5 @@
 """A service's own table, drained with and without a reply into a second table."""
 
-from __future__ import annotations
-
 import secrets
 
 import asyncpg

@@ -1,7 +1,5 @@
 """Reading and filling RabbitMQ queues, beside FastStream and a hand-written loop."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

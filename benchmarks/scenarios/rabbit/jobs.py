@@ -4,8 +4,6 @@ Whoever reads begins its window with the first consumer, just before it asks for
 answer. It ends when the server has every acknowledgement.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager

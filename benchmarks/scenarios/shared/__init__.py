@@ -1,7 +1,5 @@
 """The shared reader on a log table: its cost by the number of processes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator, Sequence

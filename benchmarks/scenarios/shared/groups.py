@@ -1,7 +1,5 @@
 """Groups of processes on a shared reader."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import multiprocessing

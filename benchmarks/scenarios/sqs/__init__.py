@@ -1,7 +1,5 @@
 """The SQS server beside ElasticMQ."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """A minimal signing client of SQS. An SDK would need more CPU than either server, and hide their difference."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import re

@@ -1,7 +1,5 @@
 """Steady traffic to replicas that mostly wait: its CPU, the wait of a message, and how soon a replica takes over."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

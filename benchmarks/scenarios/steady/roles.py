@@ -1,7 +1,5 @@
 """The replicas and the web process of each reader. A message has the time at which its publish began."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Running replicas with their web process, and what is measured on them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

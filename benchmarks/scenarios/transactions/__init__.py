@@ -1,7 +1,5 @@
 """Transactional handlers on Postgres, on loopback and over a slower network."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

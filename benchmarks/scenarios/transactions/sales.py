@@ -1,7 +1,5 @@
 """One insert per message, in a transaction that also removes the message."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

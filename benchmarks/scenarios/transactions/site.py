@@ -1,7 +1,5 @@
 """The server of the scenario, as one network reaches it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial

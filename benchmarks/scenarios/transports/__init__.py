@@ -1,7 +1,5 @@
 """One service on every transport: what each costs, and docs/brokers/choosing-a-transport.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Child processes that answer questions. They are forked from a process that has imported everything already."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """The transports that are measured, and the check of their ids."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 and the counting service, which do the same work for every transport, and Java's compilers, which come to rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

@@ -3,8 +3,6 @@
 Every sentence that depends on a figure is made here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from benchmarks.harness import CaseResult, Run, charts

@@ -4,8 +4,6 @@
 and a relay with its broker. The server's process that inserts the rows is only in `Sample.extra`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The programs of a transport: the endpoint, a relay, the receivers, and the service that counts their calls."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """The senders: HTTP clients with one connection each, which take turns."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

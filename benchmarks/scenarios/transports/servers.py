@@ -1,7 +1,5 @@
 """The servers of a run. Each starts when a transport first needs it, and stays up, so that Java stays warm."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from contextlib import ExitStack

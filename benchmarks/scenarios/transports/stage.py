@@ -1,7 +1,5 @@
 """What a transport runs on: a database, and a topic or queue, of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Iterator

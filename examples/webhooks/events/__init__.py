@@ -4,8 +4,6 @@ A message is ``{"event": "issues", "payload": {...}}``; `event` says which type 
 them, or lacks a field that its type needs, cannot be decoded: it goes to the dead letter.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, TypeAlias, Union
 
 from . import accounts, code, issues, projects, pulls, repositories, runs, security

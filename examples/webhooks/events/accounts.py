@@ -1,7 +1,5 @@
 """Organisations, teams and members; apps and money."""
 
-from __future__ import annotations
-
 import msgspec
 
 from .base import Event, Named, Payload, User, on

@@ -1,7 +1,5 @@
 """The common part of all events, and the table of their handlers."""
 
-from __future__ import annotations
-
 import inspect
 import typing
 from collections.abc import Awaitable, Callable

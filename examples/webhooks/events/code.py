@@ -1,7 +1,5 @@
 """What is pushed, tagged, released and published."""
 
-from __future__ import annotations
-
 import msgspec
 
 from .base import Event, Named, Payload, Repository, User, on

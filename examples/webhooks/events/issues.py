@@ -1,7 +1,5 @@
 """Issues, discussions, and what they are sorted by."""
 
-from __future__ import annotations
-
 import msgspec
 
 from .base import Event, Named, Numbered, Payload, User, on

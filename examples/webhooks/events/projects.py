@@ -1,7 +1,5 @@
 """Project boards, classic and new."""
 
-from __future__ import annotations
-
 import msgspec
 
 from .base import Event, Named, Payload, on

@@ -1,7 +1,5 @@
 """Pull requests, their reviews, and the queue they are merged from."""
 
-from __future__ import annotations
-
 import msgspec
 
 from .base import Event, Numbered, Payload, User, on

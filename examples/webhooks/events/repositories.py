@@ -1,7 +1,5 @@
 """Repositories themselves: made, renamed, protected, watched; and their hooks."""
 
-from __future__ import annotations
-
 import msgspec
 
 from .base import Event, Named, Payload, on

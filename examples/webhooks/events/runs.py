@@ -1,7 +1,5 @@
 """Checks, workflows and deployments."""
 
-from __future__ import annotations
-
 import msgspec
 
 from .base import Event, Payload, on

@@ -1,7 +1,5 @@
 """Advisories and alerts."""
 
-from __future__ import annotations
-
 import msgspec
 
 from .base import Event, Payload, on

@@ -4,8 +4,6 @@ That is so if all workers spend their time waiting in handlers that succeed. One
 takes a *sample* at each of its ticks, and the samples of the last minute decide. No work is added per message.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Sequence
 from itertools import islice

@@ -5,8 +5,6 @@ than connections, slow handlers make the others fail. `check_pools` is a system 
 the same warning for a built app.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from django.core import checks

@@ -1,7 +1,5 @@
 """Helpers for tests of Kafka's consumer: quick brokers, topics with records, and the state of a group."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager

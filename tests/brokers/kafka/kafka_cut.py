@@ -1,7 +1,5 @@
 """Cutting connections to Kafka, as a network does."""
 
-from __future__ import annotations
-
 import gc
 
 from aiokafka.conn import AIOKafkaConnection

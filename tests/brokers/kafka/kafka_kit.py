@@ -1,7 +1,5 @@
 """Helpers for tests of the Kafka broker: names, publishing without an app, and reading topics."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Sequence

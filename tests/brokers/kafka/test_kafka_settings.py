@@ -1,7 +1,5 @@
 """URL and options of the Kafka broker, and what servers and their refusals look like to us."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

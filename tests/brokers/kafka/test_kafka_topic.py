@@ -1,7 +1,5 @@
 """`Topic`: which topics and partitions are read, what is visible of them, and what is refused, and when."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ Prints one line of JSON about the server once it can be used, and leaves when it
 a forked child, which did not join by itself, outlives it until it is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Helpers for tests of the Postgres broker: publishing, fetching, and reading the tables."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager

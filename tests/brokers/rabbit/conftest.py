@@ -1,7 +1,5 @@
 """Fixtures of the tests of brokers: a RabbitMQ, and somebody else beside it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Helpers for tests of the whole RabbitMQ broker: connections, members of a group, and other clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager

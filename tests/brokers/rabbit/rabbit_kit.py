@@ -1,7 +1,5 @@
 """Helpers for tests of the RabbitMQ broker: supervised connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

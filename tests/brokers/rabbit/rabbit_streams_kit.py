@@ -1,7 +1,5 @@
 """Helpers for tests of RabbitMQ's streams."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager

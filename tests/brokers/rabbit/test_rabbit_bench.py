@@ -1,7 +1,5 @@
 """The jobs of the RabbitMQ benchmarks, with few messages: that they do what their figures are about."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.common.orders import PUBLISHERS

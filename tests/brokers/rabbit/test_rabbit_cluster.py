@@ -1,7 +1,5 @@
 """A cluster of three RabbitMQ nodes, one of which goes away while messages come and go."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Continuing to read a stream: every case, on a stream that is completely known."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """FastStream and Kombu declare a system and run it. The page on other clients replaces one consumer after another."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import sys

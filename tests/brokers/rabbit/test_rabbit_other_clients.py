@@ -1,7 +1,5 @@
 """Dead letters, rejections, content types and names on a topology that others have declared."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """URL and options of the RabbitMQ broker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

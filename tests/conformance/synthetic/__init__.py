@@ -14,8 +14,6 @@ Both can fail on request (`revoke`, `cut`, `outage`), so you can test how your p
 The code is in ``positional.py`` and ``push.py``.
 """
 
-from __future__ import annotations
-
 from .positional import PositionalBroker
 from .push import PushBroker
 

@@ -8,8 +8,6 @@ It lets the runtime be tested against that model without a server. `PositionalBr
 handlers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import zlib

@@ -3,8 +3,6 @@
 A group assigns each partition of a topic to one of its members, and moves partitions when members join or leave.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Protocol

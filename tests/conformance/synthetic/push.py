@@ -5,8 +5,6 @@ server. `PushBroker` is the server. `PushSource` is one consumer, which buffers 
 fetches them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -5,8 +5,6 @@ consumer's *window* (its prefetch count). The client's acknowledgements are *fra
 iteration of the event loop later. So a test can break the channel while they are on their way.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import insort
 from collections import deque

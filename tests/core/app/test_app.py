@@ -1,7 +1,5 @@
 """The life of an app: lifespans, starting, publishing, health, failing, ending."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """Components: checked at build, open while the app runs, drained with it, and visible."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any

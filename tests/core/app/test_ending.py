@@ -1,7 +1,5 @@
 """Tasks that run until they are cancelled end, whatever becomes of the first cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Mistakes of the first quarter of an hour: each error says what happened, where, and what to do."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The end of a process that has not closed after a stuck task."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Common mistakes are named, with their place and their remedy. Correct programs get no warning."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

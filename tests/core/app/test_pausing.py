@@ -1,7 +1,5 @@
 """`App.pause` and `App.resume`: what the conformance suite cannot reach."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """`App.pause` and `App.resume` while sources open."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

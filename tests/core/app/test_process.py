@@ -1,7 +1,5 @@
 """An app as a process: exit codes, signals, what it prints."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """A process ends after its drain, whatever keeps it. Its forked children do not end it."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Each case names the thread that suggested it, and the words that its answer must
 the case raises, together with the warnings that are logged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import functools

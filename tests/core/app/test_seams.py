@@ -1,7 +1,5 @@
 """The base of outbox, inbox and relays: checks before middleware, forwarding, units of work, and smaller batches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """Counts of what the code does for a message: they do not flutter, so a test compares them with what is stored."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

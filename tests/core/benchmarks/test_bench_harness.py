@@ -1,7 +1,5 @@
 """The rules of the benchmarks, and that the pages say what the document says."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """The watermark against a naive model: a set of open positions."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

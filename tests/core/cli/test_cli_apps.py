@@ -1,7 +1,5 @@
 """The command line itself, finding an app, and ``streamfw check``."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Shell completion, tested with a real bash that reads typed keys."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

@@ -1,7 +1,5 @@
 """``streamfw publish`` and ``streamfw dlq``, on a broker whose messages outlive a command."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """No password in what is shown of a URL, however wrong the URL is."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """``status`` and ``peek`` name a failing message, beside a real process."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from pathlib import Path

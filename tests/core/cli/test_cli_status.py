@@ -1,7 +1,5 @@
 """``streamfw status``, ``dlq`` without a name, ``peek`` and ``forget``."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Codecs: what comes out is what went in, for every kind of annotation, and messages say how they are encoded."""
 
-from __future__ import annotations
-
 import dataclasses
 import tomllib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Settings: their sources, their precedence, and the errors about wrong ones."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

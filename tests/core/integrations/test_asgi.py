@@ -1,7 +1,5 @@
 """An app inside Starlette, FastAPI and uvicorn: its life, publishing from an endpoint, health, and failing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

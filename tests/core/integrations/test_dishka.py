@@ -1,7 +1,5 @@
 """Dependencies by dishka: a scope a message, closed however the handler ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Annotated, Any, NewType

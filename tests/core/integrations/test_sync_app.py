@@ -1,7 +1,5 @@
 """`SyncApp`: publishing from a program without an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

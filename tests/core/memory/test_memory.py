@@ -1,7 +1,5 @@
 """Behaviour of MemoryBroker beyond the conformance suite."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The additional headers of a dead letter."""
 
-from __future__ import annotations
-
 from streamfw.message import (
     ORIGIN,
     ORIGIN_ATTEMPT,

@@ -1,7 +1,5 @@
 """Headers are a complete mapping of text, whatever a broker delivers in them."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 

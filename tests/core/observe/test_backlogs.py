@@ -1,7 +1,5 @@
 """The backlog of a queue is measured while the metrics are read, and only then."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A broker states its own facts, and nothing vouches for a broker that states none."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -1,7 +1,5 @@
 """The log: what is told, with which fields, in which form; and what is not told."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

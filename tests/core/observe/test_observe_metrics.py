@@ -1,7 +1,5 @@
 """Counters and gauges as the app tells them, and as Prometheus gets them."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A tracer sees each handler and publish, does no harm, and is not there where nobody asked; and OpenTelemetry's."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The policy: attempts, rules, pauses, and what a dead letter says."""
 
-from __future__ import annotations
-
 import gc
 import pickle
 import weakref

@@ -1,7 +1,5 @@
 """The core imports no client and no package of a broker, loads quickly, and has one public list of names."""
 
-from __future__ import annotations
-
 import ast
 import json
 import subprocess

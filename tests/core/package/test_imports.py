@@ -1,7 +1,5 @@
 """The layers of the packages: allowed imports, and no circles between files or folders."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

@@ -4,8 +4,6 @@ The test reads the source, so it also sees code that rarely runs. It finds write
 package, and calls that are known to change the process. It misses a write through a local variable.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The list of public names agrees with the code and the manual. `tests/releases` compares it with the releases."""
 
-from __future__ import annotations
-
 import re
 import sys
 from types import ModuleType

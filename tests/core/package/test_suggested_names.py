@@ -3,8 +3,6 @@
 These tests read all sentences in the source, so they cover each error, warning and help text. Docstrings are left out.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import importlib

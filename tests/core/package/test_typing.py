@@ -1,7 +1,5 @@
 """Type checkers accept a user's program and the files of the tutorial, and the program builds."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

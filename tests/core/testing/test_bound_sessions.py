@@ -1,7 +1,5 @@
 """A publish of a session that is bound to a connection counts exactly if the session's rows stay."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.orm import Session

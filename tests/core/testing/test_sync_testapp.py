@@ -1,7 +1,5 @@
 """What only a `SyncTestApp` does. `test_sync_testapp_alike` has what it shares with a `TestApp`."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """The tests of `TestApp`, once more on a `SyncTestApp`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor

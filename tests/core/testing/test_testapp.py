@@ -1,7 +1,5 @@
 """TestApp on memory: what is run, what is seen, what is raised, and what is left behind."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

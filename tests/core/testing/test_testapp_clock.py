@@ -3,8 +3,6 @@
 These tests run on asyncio's own event loop, whatever loop the others run on: no other has a clock that can be moved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random

@@ -1,7 +1,5 @@
 """TestApp with ``live=True`` on Postgres: the same test body as on memory."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """TestApp in the tests of others: as a fixture under pytest-asyncio and anyio's plugin, and as the manual says."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

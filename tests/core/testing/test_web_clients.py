@@ -1,7 +1,5 @@
 """The endpoints of a web application under a test app: they ask for jobs, and publish through the outbox."""
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from contextlib import nullcontext

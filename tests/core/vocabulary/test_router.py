@@ -1,7 +1,5 @@
 """Routers: prefixes, shared options, middleware from the outside in, nesting."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

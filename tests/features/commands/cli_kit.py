@@ -1,7 +1,5 @@
 """The command line on a real server, which the environment names."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

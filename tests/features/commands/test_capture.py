@@ -1,7 +1,5 @@
 """Change data capture: from Postgres to other brokers."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import json

@@ -1,7 +1,5 @@
 """``streamfw status``, ``peek`` and ``dlq`` on each real server."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

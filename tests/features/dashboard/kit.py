@@ -1,7 +1,5 @@
 """A small shop, and a visitor of its dashboard over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

@@ -1,7 +1,5 @@
 """Events that Debezium 3.7 wrote, with and without schema."""
 
-from __future__ import annotations
-
 import base64
 import datetime as dt
 import enum

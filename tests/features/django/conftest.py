@@ -1,7 +1,5 @@
 """Fixtures that make Django projects; see `projects`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

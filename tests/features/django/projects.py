@@ -10,8 +10,6 @@
 A project has the module `settings`, and the application `shop` with the model `Order(item, shipped)` and no migrations.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

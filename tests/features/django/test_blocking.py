@@ -1,7 +1,5 @@
 """`SyncTestApp` in the tests of a Django project. The project's own tests are in `blocking_cases`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

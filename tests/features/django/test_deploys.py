@@ -1,7 +1,5 @@
 """The commands and checks on which deploy scripts rely tell the truth about our tables, tasks and threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A waiting call follows its task to a new name, and no message reaches anything else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

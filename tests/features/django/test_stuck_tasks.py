@@ -1,7 +1,5 @@
 """A task that is stuck in its thread fails at its timeout, and its process is replaced."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

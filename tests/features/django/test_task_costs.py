@@ -1,7 +1,5 @@
 """What a task costs, in statements and calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

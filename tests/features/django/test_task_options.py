@@ -1,7 +1,5 @@
 """Options of single tasks, periodic tasks, and the database of tasks. `with_options/` has the tasks and the cases."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The backend for Django's tasks. `with_tasks/` has a project's tasks, and the cases that run beside its worker."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

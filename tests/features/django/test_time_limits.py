@@ -1,7 +1,5 @@
 """A time limit or a stop ends one task, and costs no other task anything."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """``streamfw run --until-empty``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace

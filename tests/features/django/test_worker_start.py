@@ -1,7 +1,5 @@
 """A worker and `streamfw check` say what Django's checks say, and take the options of Django's commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The inbox and the outbox: every way in which a handler can end, and what a target may answer."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Limits of handlers in one process: how many run, and how many begin in some time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """One `Limit` object on several declarations."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tracked messages: stored until their consumer has acknowledged them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Seeded tables with what only Postgres has: its types, partitions, schemas, triggers and policies."""
 
-from __future__ import annotations
-
 import random
 
 from tests.faults import wal_shapes

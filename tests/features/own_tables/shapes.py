@@ -1,7 +1,5 @@
 """Seeded tables of jobs for any database, the subscribers on them, and what their application does to claimed rows."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Requests and replies, on memory and on Postgres: none mixed up, late ones counted, foreign addresses refused."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

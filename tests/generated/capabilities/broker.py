@@ -1,7 +1,5 @@
 """A broker in this process that behaves as any given `Capabilities` say, and refuses what they do not declare."""
 
-from __future__ import annotations
-
 import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, DeadLetters, Health

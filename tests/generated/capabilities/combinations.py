@@ -4,8 +4,6 @@
 The kit does not apply to a source with `at_most_once`.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 

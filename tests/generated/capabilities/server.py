@@ -1,7 +1,5 @@
 """The queues of the generated broker. They give exactly what the capabilities promise, and nothing more."""
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Hashable, Iterator

@@ -4,8 +4,6 @@ It uses every freedom of the contract. It stores no noted attempt, a retry goes 
 takes effect as late as `Capabilities.settlement` allows, and a log repeats what its position does not cover.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

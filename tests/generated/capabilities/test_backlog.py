@@ -1,7 +1,5 @@
 """Retries behind a backlog of slow handlers, on generated capabilities and with every kind of worker."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

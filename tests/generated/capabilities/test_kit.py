@@ -1,7 +1,5 @@
 """The conformance kit over combinations of capabilities that none of our brokers has."""
 
-from __future__ import annotations
-
 import pytest
 
 from streamfw.message import Headers

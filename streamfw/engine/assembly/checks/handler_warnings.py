@@ -5,8 +5,6 @@ A correct program can look the same, so these are only warnings. `handler_refusa
 Each check yields the texts of its warnings, and `handler_warnings` runs all of them when the app is built.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A *watch* is a function that the pump (the subscriber's loop) calls with each fe
 on. It returns False once it has warned, or knows that it will not, and is then not called again.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Questions to a Kafka cluster: topics, offsets, groups; and what is changed there."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

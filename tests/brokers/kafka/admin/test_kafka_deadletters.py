@@ -1,7 +1,5 @@
 """Listing, requeueing and purging dead letters on Kafka, and forgetting a group."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

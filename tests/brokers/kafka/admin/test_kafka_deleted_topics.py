@@ -1,7 +1,5 @@
 """A topic that is deleted while the status is read."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The count of a retry topic that is longer than the part that is read."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

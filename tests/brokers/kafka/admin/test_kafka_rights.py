@@ -1,7 +1,5 @@
 """Commands of a user with narrow access rules, from whom the server hides groups and topics without an error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """The status of partitions: in this process, for other processes through commits, and as metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

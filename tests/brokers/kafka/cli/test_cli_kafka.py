@@ -1,7 +1,5 @@
 """The command line on a real Kafka: status, seek, publishing and dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Batches from Kafka: of one partition unless asked otherwise, an outcome for each element, keys in order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from typing import Any

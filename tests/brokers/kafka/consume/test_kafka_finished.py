@@ -1,7 +1,5 @@
 """Finished messages behind a committed offset are not handled again."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

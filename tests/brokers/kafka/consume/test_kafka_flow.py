@@ -1,7 +1,5 @@
 """The flow of messages from Kafka: lanes, back-pressure, fairness, and the number of requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from typing import Any

@@ -1,7 +1,5 @@
 """Consumer groups: sharing, handing over, static members, what keeps one out, and leaving when nobody answers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable

@@ -1,8 +1,6 @@
 """A Kafka source that notices what nobody tells it, and says so. The watch's times are shortened; faults are made in
 the client, inside the process."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import inspect

@@ -1,7 +1,5 @@
 """The server deletes records: no dead letter or waiting retry vanishes with them."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Trying again: in place, by way of a retry topic, until the dead letter; and what ``on_error`` makes of it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Seeking: back, ahead, to a time, by offsets; while handlers run, in a group, and while partitions move."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Start positions of a group: earliest, latest, a time, or offsets. A committed position comes first."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A static member restarts without a rebalance, and every partition still gets an owner."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 

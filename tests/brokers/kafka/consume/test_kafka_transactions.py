@@ -1,7 +1,5 @@
 """``transactional=True`` on Kafka: what a handler publishes and the end of its message are seen together, or never."""
 
-# No "from __future__ import annotations": handlers here name local topics in their annotations.
-
 import asyncio
 from collections import Counter
 from typing import Annotated, Any

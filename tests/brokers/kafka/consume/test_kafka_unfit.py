@@ -1,7 +1,5 @@
 """Records that cannot be published again as they are: they end as dead letters, and are tried again, all the same."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

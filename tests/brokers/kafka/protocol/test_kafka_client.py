@@ -1,7 +1,5 @@
 """The facts about aiokafka's source that our use of its private parts relies on."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """`FetchBuffers` reads the same records as aiokafka, without a Python call for each."""
 
-from __future__ import annotations
-
 import gc
 import struct
 import sys

@@ -1,7 +1,5 @@
 """Invalid and hostile records in a topic break nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import struct

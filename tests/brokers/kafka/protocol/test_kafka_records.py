@@ -1,7 +1,5 @@
 """Records as a handler sees them: headers, keys, ids, times, tombstones and compression are preserved."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compressed batches are unpacked up to a limit, wherever records are read."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import tracemalloc

@@ -1,7 +1,5 @@
 """Keys, headers and ids of records, and records of producers that do not keep to the protocol."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import AsyncIterator, Iterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Publishing to Kafka: what is stored and where, an answer for each message, and one that is right whatever breaks."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

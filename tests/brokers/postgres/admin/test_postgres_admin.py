@@ -1,7 +1,5 @@
 """For the operator: dead letters and status."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """The command line on a real Postgres: the schema, publishing, dead letters, status, and a service of two processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

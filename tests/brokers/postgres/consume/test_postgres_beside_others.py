@@ -1,7 +1,5 @@
 """The jobs of the Postgres benchmarks work. Each raises unless it has handled all messages."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Handlers that break the transaction they were given: a failure of their message, and of no other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """On Postgres, delayed and retried messages are delivered when they are due, and not only at the next poll."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import cast

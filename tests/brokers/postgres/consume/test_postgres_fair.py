@@ -1,7 +1,5 @@
 """Fair queues: each key gets the same share. Priorities: an urgent backlog does not starve the others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

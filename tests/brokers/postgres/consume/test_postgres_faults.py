@@ -1,7 +1,5 @@
 """Faults: cuts of each connection, restarts, black holes, refusals; errors say what to do and hold no password."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

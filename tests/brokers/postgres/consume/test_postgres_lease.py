@@ -1,7 +1,5 @@
 """Leases: claiming in order, settling with a fence, giving back, renewing, and what a claim costs."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Processes share the permits of a limit."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Ordered subscriptions: each key belongs to one process, which others succeed, and nobody overtakes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

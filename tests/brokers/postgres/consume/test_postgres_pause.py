@@ -1,7 +1,5 @@
 """Pausing a queue in the database, for all processes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The plan of each statement over a million rows, and how much it reads."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Rows that kill their process, and the bystanders that must not pay for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Handlers' own transactions: the writes and the end of the message are one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`embedded(path)`: the first user starts the server, the last one stops it, whatever happens to the others."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import json

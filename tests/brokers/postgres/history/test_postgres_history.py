@@ -1,7 +1,5 @@
 """Queues that remember their finished messages."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`SyncApp` under gevent, where psycopg lets other greenlets run while a publish waits."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

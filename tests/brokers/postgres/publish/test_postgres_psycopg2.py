@@ -1,7 +1,5 @@
 """``using=`` with psycopg2: bare and through SQLAlchemy. `tests/features/django/test_psycopg2.py` has Django."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Publishing to Postgres: groups, bad messages, hostile names, coalescing, SQL writers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

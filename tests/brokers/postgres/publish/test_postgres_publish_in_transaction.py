@@ -1,7 +1,5 @@
 """Messages that a transactional handler publishes on Postgres are a part of its transaction."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

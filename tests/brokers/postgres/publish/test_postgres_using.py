@@ -1,7 +1,5 @@
 """Publishing in the caller's own transaction: asyncpg, SQLAlchemy and psycopg, with and without a running app."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Waking up: in process, by NOTIFY, by the poll; what an idle and a busy subscriber send."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """The journal of attempts: what a claim by row locks leaves behind when its process dies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Row locks: claims by open transactions, settled together, for a second at most."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

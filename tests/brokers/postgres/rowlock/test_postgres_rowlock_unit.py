@@ -1,7 +1,5 @@
 """Handlers' own transactions that hold their row by its lock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """The rights that docs/brokers/postgres-operation.md advises are enough, and no more."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Migrations: from nothing, twice at once, beside running releases; and what a release accepts."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import string

@@ -1,7 +1,5 @@
 """A standby takes over. The URL names both servers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Outages, blocked event loops, foreign locks and our own deadlines are no failures of a message."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

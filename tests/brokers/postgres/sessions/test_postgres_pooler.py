@@ -1,7 +1,5 @@
 """Postgres by way of PgBouncer: it works, and leaves nothing on server processes that others get."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -1,7 +1,5 @@
 """Session settings: a locked table, a hostile schema, and what a database administrator has set for the role."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Fixtures of the tests of changes: a server, and a connection to it with a table."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

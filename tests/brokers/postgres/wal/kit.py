@@ -1,7 +1,5 @@
 """Row type and app for the tests of changes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Changes of tables, from the write-ahead log, and messages in it."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import enum

@@ -1,7 +1,5 @@
 """Rows that exist already, copied while their table changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """An outbox in the log itself: ``Outbox(emit=True)``."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import asyncpg

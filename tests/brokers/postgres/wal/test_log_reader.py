@@ -1,7 +1,5 @@
 """The changes that the reader of a log has shared out, without a server."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

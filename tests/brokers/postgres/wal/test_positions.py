@@ -1,7 +1,5 @@
 """The positions of a log that may be confirmed."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

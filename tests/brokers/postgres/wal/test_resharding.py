@@ -1,7 +1,5 @@
 """The number of shards changes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Limits of the server: a slot that nobody has read for too long, and too many readers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import asyncpg

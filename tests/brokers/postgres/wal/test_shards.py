@@ -1,7 +1,5 @@
 """Changes of one table that several processes read, because its rows are divided into shards."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from typing import Any

@@ -1,7 +1,5 @@
 """The slots of `Wal`, capture and an outbox with a primary and a standby: docs/changes/failover.md."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The log is read from a standby, so that the primary does not decode it."""
 
-from __future__ import annotations
-
 import pytest
 
 from streamfw import App, subscriber

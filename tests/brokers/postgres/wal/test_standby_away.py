@@ -1,7 +1,5 @@
 """Apps and commands while a standby is down or cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,8 +1,6 @@
 """Dead letters on RabbitMQ: kept while nobody subscribes, moved by the server itself where a process dies, and what a
 person does with them."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import AsyncIterator, Sequence

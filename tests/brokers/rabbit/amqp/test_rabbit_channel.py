@@ -1,7 +1,5 @@
 """Channels on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from datetime import UTC, datetime

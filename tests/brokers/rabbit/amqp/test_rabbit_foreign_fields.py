@@ -1,7 +1,5 @@
 """A field of another publisher that Python cannot represent costs the message nothing else."""
 
-from __future__ import annotations
-
 import struct
 
 from streamfw import App, Message, Retry, subscriber

@@ -1,7 +1,5 @@
 """Headers and properties both ways, without a server: what goes into AMQP's properties comes out of them."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any

@@ -1,7 +1,5 @@
 """Which records of the library are left out: those of our connections that are told elsewhere, and nobody else's."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

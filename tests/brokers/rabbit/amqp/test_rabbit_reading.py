@@ -1,7 +1,5 @@
 """How the library's connection reads frames, without a server: as the library does, and past what it cannot decode."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Connections to RabbitMQ that are supervised: how they end, and what comes after."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

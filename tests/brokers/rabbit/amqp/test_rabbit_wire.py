@@ -1,7 +1,5 @@
 """The frames that streamfw reads and writes, compared with what the library makes of the same bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import struct
@@ -9,7 +7,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import pamqp.decode
 import pamqp.encode
@@ -36,7 +34,7 @@ FRAME_MAX = 256
 ROOM = FRAME_MAX - 8
 OURS = (1, 2, 7)
 
-Event: TypeAlias = "tuple[object, ...]"
+type Event = tuple[object, ...]
 """What happened on a channel, in order: deliveries, confirms, returns."""
 
 

@@ -1,7 +1,5 @@
 """Notes beside a queue: pauses and attempts of returned messages, the larger prefetch of an order, and give-backs."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack

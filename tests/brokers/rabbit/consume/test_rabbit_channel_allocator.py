@@ -1,7 +1,5 @@
 """More subscribers than a connection may have channels."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

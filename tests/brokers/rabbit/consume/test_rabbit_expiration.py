@@ -1,7 +1,5 @@
 """AMQP's ``expiration`` of messages from other clients."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 

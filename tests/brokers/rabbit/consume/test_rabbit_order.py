@@ -1,7 +1,5 @@
 """An order holds when the server's timeout passes, a connection is lost, or another process continues."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Requests and replies over RabbitMQ's direct reply-to."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

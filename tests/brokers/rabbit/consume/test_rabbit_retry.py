@@ -1,7 +1,5 @@
 """Pauses that RabbitMQ waits for: the ladder of retry queues, delayed publishing, and what counts as an attempt."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable

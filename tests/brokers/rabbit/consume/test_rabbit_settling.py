@@ -1,7 +1,5 @@
 """Acknowledging by multiples: against a model of the server's channel, in any order of settling."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

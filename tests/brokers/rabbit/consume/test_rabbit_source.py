@@ -1,7 +1,5 @@
 """Consuming from RabbitMQ: acknowledgements in groups, channels that end, and what is left when a source does."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -1,8 +1,6 @@
 """Messages of others that cannot be published again as they are: they end as dead letters, and are tried again, all the
 same."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """How many messages are on their way to a consumer: few at first, more for who is quick, never more than fit."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Publishing to RabbitMQ: an answer for each message, whatever happens to it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Messages reach a queue by its bindings, on the server and with `TestApp` in memory."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """A process that reads a stream, one message after another, and tells each number it has handled."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

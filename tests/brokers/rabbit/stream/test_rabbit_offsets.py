@@ -1,7 +1,5 @@
 """Stores for offsets of streams: in memory, in Postgres, and in the streams themselves."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable

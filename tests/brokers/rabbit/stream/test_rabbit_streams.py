@@ -1,7 +1,5 @@
 """Streams of RabbitMQ: where a group begins and goes on, who of it reads, what a cut and a kill leave behind."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Recognising a stream by the message that was read last."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

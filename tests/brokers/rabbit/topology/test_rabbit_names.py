@@ -1,7 +1,5 @@
 """A name leads only to its own groups, and a queue that ends with its process leaves nothing behind."""
 
-from __future__ import annotations
-
 import aiormq
 import pytest
 

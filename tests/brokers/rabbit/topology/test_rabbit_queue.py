@@ -1,7 +1,5 @@
 """`RabbitQueue` and plain names: what they become on the server, and what is wrong with them at build."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

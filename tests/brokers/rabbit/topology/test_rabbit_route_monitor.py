@@ -1,7 +1,5 @@
 """Exchanges and bindings that somebody deletes while their subscribers run."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

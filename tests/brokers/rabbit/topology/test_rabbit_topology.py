@@ -1,7 +1,5 @@
 """Declaring, checking or ignoring queues and exchanges on a RabbitMQ server, and the errors of refusals."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import ssl

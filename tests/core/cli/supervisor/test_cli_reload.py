@@ -1,7 +1,5 @@
 """``streamfw run --reload``: new code after each change, and what the old code had begun is finished first."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

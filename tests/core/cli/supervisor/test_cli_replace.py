@@ -1,7 +1,5 @@
 """SIGHUP to a parent of workers: they are replaced one by one, and what cannot start replaces nobody."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

@@ -1,7 +1,5 @@
 """``streamfw run`` as real processes: drain, exit codes, crashes, and no process left behind."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

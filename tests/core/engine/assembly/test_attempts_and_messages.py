@@ -1,7 +1,5 @@
 """The parameters `LastAttempt`, and the messages of a decoded batch."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import pytest

@@ -1,7 +1,5 @@
 """Mistakes in where a handler runs, found at build."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator

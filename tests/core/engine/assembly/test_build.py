@@ -1,7 +1,5 @@
 """`App.build` finds all mistakes together. Each says where it is and what to do."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Annotated, Any
 

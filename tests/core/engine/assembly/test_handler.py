@@ -1,7 +1,5 @@
 """From a signature to a call: what each parameter gets."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import traceback

@@ -1,7 +1,5 @@
 """What was given to the app is what runs, however it was marked; what is marked wrongly is told with a way out."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Thirty mistakes of a first day. Each error says what happened, where, and what to do, without a traceback."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Source objects of the brokers with values that make no sense: mistakes in the list of `App.build`, never an error."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

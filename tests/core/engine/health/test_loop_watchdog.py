@@ -1,7 +1,5 @@
 """The watchdog names the handler that blocks the event loop, its message and line, once per block."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import logging

@@ -1,7 +1,5 @@
 """The reachability of a broker, as all its subscribers and publishers see it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

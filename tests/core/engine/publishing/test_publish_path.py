@@ -1,7 +1,5 @@
 """Publish middleware, and messages that are refused before the broker sees them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

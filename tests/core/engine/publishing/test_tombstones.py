@@ -1,7 +1,5 @@
 """Messages without a body."""
 
-from __future__ import annotations
-
 import pytest
 
 from streamfw import TOMBSTONE, App, Message, subscriber

@@ -3,8 +3,6 @@
 Here, a crash is the state of the store at the moment of a handler, with all its sessions ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

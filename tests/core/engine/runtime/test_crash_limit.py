@@ -1,7 +1,5 @@
 """The limit of crashes without ``attempts=``. The conformance kit kills real workers on every broker."""
 
-from __future__ import annotations
-
 import os
 import sys
 

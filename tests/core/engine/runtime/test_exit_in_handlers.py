@@ -1,7 +1,5 @@
 """`sys.exit` anywhere in the user's code fails only its message."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import dataclass

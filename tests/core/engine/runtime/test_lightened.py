@@ -1,7 +1,5 @@
 """Headers that a dead letter leaves out because it is too large."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

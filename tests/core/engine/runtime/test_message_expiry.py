@@ -1,7 +1,5 @@
 """Expiry in the runtime. ``tests/generated/guarantees`` has the promise for every broker."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The pump over prepared messages: parameters, contexts, timeouts, outcomes, order, settling."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import random

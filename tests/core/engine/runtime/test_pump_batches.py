@@ -1,7 +1,5 @@
 """Handlers that take lists, and handlers inside transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ its order, contexts do not mix, and nothing is left behind in the pump.
 A failing seed is printed; `FUZZ_SEEDS=from:to` runs others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

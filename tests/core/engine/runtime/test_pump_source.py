@@ -1,7 +1,5 @@
 """The pump and its source: holding, losing, reopening, settling, draining, and how much is fetched."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """``streamfw run --http``: health, metrics and pausing, for one process and for several."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A program as a user writes it, for type checkers: what each thing is to them. It also runs (see `test_typing`)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Annotated, Any, assert_type

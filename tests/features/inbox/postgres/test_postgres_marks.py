@@ -1,7 +1,5 @@
 """The marks of the inbox on Postgres: claims of many processes, owners that restart, and combined statements."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Firings on request."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from datetime import datetime

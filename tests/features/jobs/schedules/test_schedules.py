@@ -1,7 +1,5 @@
 """When periodic work is due, and that it runs."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """A schedule's next run ends the retries of the last one. `tests/features/jobs` has that on each database."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """Unique messages on Postgres: races, several groups, transactions, and the table of keys."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Every way in which a handler can end, and a handler of them for the event loop, a thread and a child process."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

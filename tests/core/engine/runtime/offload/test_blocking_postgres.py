@@ -1,7 +1,5 @@
 """Handlers in threads on Postgres: a message is nobody else's while its thread lives."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

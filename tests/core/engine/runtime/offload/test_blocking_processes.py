@@ -1,7 +1,5 @@
 """Handlers with ``run_in="process"``: in child processes, which may be killed, and which no app leaves behind."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """`def` handlers: in threads, like any other handler but for what a thread cannot do."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """New child processes import the code on the disk. If a failed deploy has broken it, readiness fails and says why."""
 
-from __future__ import annotations
-
 import importlib
 import signal
 import sys

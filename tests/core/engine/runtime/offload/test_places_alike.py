@@ -1,7 +1,5 @@
 """A handler ends alike in the event loop, in a thread and in a child process."""
 
-from __future__ import annotations
-
 import pickle
 import traceback
 from collections.abc import Callable, Iterator

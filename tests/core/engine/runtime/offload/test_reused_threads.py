@@ -1,7 +1,5 @@
 """A thread of anyio serves one call after another."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable
