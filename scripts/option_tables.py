@@ -1,5 +1,6 @@
 """Tables of the options that functions take as ``**options``, with their types and defaults from the source."""
 
+import annotationlib
 import builtins
 import html
 import importlib.util
@@ -34,7 +35,7 @@ def type_of(options: type, name: str) -> str:
             return repr(value).removeprefix("typing.").replace("'", '"')
         return word[0]
 
-    return re.sub(r"\w+", spelled_out, options.__annotations__[name].__forward_arg__)
+    return re.sub(r"\w+", spelled_out, annotationlib.get_annotations(options, format=annotationlib.Format.STRING)[name])
 
 
 def default_of(struct: msgspec.Struct, name: str) -> str:

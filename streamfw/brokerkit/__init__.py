@@ -4,7 +4,7 @@
 - `Watermark`: turns settlements in any order into one position.
 - `Signal`, `backoff`, `ended`, `to_its_end`: waiting, retrying, and closing in spite of cancellations.
 - `supervisor_of`, `keep_renewing`, `keep_leaving`: background tasks, and leases.
-- `UrlReader`, `BrokerOptions`, `range_mistakes`, `tls_mistakes`, `refuse`, `address`: options from a URL.
+- `UrlReader`, `BrokerOptions`, `option_mistakes`, `tls_mistakes`, `refuse`, `address`: options from a URL.
 - `clean_url`, `unwrap_enum_fields`: a URL as users give it, and members of enums in the fields of a source object.
 - `Secret`, `current_tls`: passwords and TLS files that are read for each connection.
 - `Admission`, `Trouble`: refused logins and failing tasks, for health and for the log.
@@ -36,6 +36,7 @@ from streamfw.errors import (
     Unsupported,
 )
 from streamfw.errors.option_errors import refuse
+from streamfw.errors.option_types import option_mistakes
 from streamfw.errors.trouble import Trouble
 from streamfw.message import NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing, dead_letter_headers, original_headers
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Outcome, Release, Retry
@@ -53,7 +54,7 @@ from .leases.heartbeat import keep_leaving, keep_renewing
 from .leases.term import RENEW_AFTER, VALID_FOR, grace_of, longest_silence, term_of
 from .patterns import is_unasked_copy
 from .secrets import Password, Secret, SecretUnavailable, certificate_alert, current_tls
-from .urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
+from .urls import BrokerOptions, UrlReader, tls_context, tls_mistakes
 from .watermark import Watermark
 
 __all__ = [
@@ -118,8 +119,8 @@ __all__ = [
     "keep_renewing",
     "longest_silence",
     "only_for",
+    "option_mistakes",
     "original_headers",
-    "range_mistakes",
     "refuse",
     "supervisor_of",
     "term_of",
