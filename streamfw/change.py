@@ -1,6 +1,5 @@
 """`Change`: one change of a row in a database, as a message."""
 
-# No ``from __future__ import annotations``: msgspec 0.20 could then not find the type parameter of `Change`.
 from datetime import datetime
 from typing import Any, Literal, TypeAlias
 

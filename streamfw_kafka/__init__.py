@@ -9,12 +9,16 @@
 
 from typing import Annotated, TypeAlias
 
+from streamfw.errors.old_drivers import require_driver
+
 try:
     from aiokafka import AIOKafkaProducer
 except ImportError as error:
     if error.name != "aiokafka":  # such as `_zstd`, which some builds of Python lack
         raise
     raise ImportError("streamfw_kafka needs aiokafka: pip install 'streamfw[kafka]'", name="aiokafka") from error
+else:
+    require_driver("aiokafka", "0.15", extra="kafka")
 
 from streamfw.vocabulary.parameters import DeliveryField, UnitConnection
 

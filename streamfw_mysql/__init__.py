@@ -7,10 +7,14 @@
 
 from typing import Annotated, TypeAlias
 
+from streamfw.errors.old_drivers import require_driver
+
 try:
     import asyncmy
 except ImportError as error:
     raise ImportError("streamfw_mysql needs asyncmy: pip install 'streamfw[mysql]'", name="asyncmy") from error
+else:
+    require_driver("asyncmy", "0.3", extra="mysql")
 
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.vocabulary.parameters import UnitConnection

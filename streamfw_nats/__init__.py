@@ -22,10 +22,14 @@ The package imports only public names of streamfw, so it can serve as a model fo
   NATS.
 """
 
+from streamfw.errors.old_drivers import require_driver
+
 try:
     import nats  # noqa: F401 - only to name the extra if it is missing
 except ImportError as error:
     raise ImportError("streamfw_nats needs nats-py: pip install 'streamfw[nats]'", name="nats") from error
+else:
+    require_driver("nats-py", "2.17", extra="nats")
 
 from .broker import NatsBroker
 from .names import NatsConsumer

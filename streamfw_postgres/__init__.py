@@ -11,10 +11,14 @@ Begin with `broker` and `connection`. The main subpackages are:
 
 from typing import Annotated, TypeAlias
 
+from streamfw.errors.old_drivers import require_driver
+
 try:
     import asyncpg
 except ImportError as error:
     raise ImportError("streamfw_postgres needs asyncpg: pip install 'streamfw[postgres]'", name="asyncpg") from error
+else:
+    require_driver("asyncpg", "0.32", extra="postgres")
 
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.change import Change

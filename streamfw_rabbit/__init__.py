@@ -14,10 +14,14 @@
 
 from typing import Annotated, TypeAlias
 
+from streamfw.errors.old_drivers import require_driver
+
 try:
     import aiormq  # noqa: F401 - only to name the extra if it is missing
 except ImportError as error:
     raise ImportError("streamfw_rabbit needs aiormq: pip install 'streamfw[rabbit]'", name="aiormq") from error
+else:
+    require_driver("aiormq", "7.2.8", extra="rabbit")
 
 from streamfw.contracts.store.offsets import MemoryOffsets
 from streamfw.vocabulary.parameters import DeliveryField

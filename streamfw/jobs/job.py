@@ -1,6 +1,5 @@
 """The public types that describe a job, or a finished set of jobs, and the errors of waiting for a result."""
 
-# No ``from __future__ import annotations``: msgspec 0.20 could then not find the type parameter of `Finished`.
 from typing import Any
 
 import msgspec

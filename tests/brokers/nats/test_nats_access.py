@@ -71,7 +71,6 @@ async def test_tls(services_directory, own_nats):
 
 
 async def test_tls_is_used_where_the_server_only_offers_it(services_directory):
-    """With nats-py before 2.17 this needs `RawClient`."""
     with nats.own(services_directory, tls=True, allow_non_tls=True) as server:
         await assert_refused(broker_of(server), "its certificate is not trusted")
         await assert_works(broker_of(server, ca=server.ca_file))

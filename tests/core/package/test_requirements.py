@@ -1,19 +1,17 @@
 """pyproject.toml declares what the packages import, and the extra `all` leaves nothing out."""
 
 import ast
-import re
+import subprocess
 import sys
 import tomllib
+from importlib.metadata import PackageNotFoundError
 from pathlib import Path
+from unittest.mock import Mock
 
-import msgspec
 import pytest
-import typer
 from packaging.requirements import Requirement
 
-from streamfw import App
-from streamfw.asyncapi import document_of
-from streamfw.cli.asyncapi import asyncapi
+from streamfw.errors.old_drivers import require_driver
 
 ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -57,11 +55,41 @@ def test_all_has_the_packages_of_each_extra(extra: str) -> None:
     assert modules_of(EXTRAS[extra]) <= modules_of(PROJECT["dependencies"] + EXTRAS["all"])
 
 
-def test_asyncapi_names_a_msgspec_below_the_bound_of_its_extra(monkeypatch, capsys, caplog) -> None:
-    assert "msgspec>=0.23" in EXTRAS["asyncapi"]
-    monkeypatch.setattr(msgspec, "__version__", "0.22.1")
-    with pytest.raises(typer.Exit):
-        asyncapi("shop:app")
-    assert document_of(App())["asyncapi"]  # released programs call it without the extra
-    for said in (capsys.readouterr().err, caplog.text):
-        assert re.search(r"needs msgspec 0\.23 .* 0\.22\.1 .*streamfw\[asyncapi\]", said, re.DOTALL)
+def lower_bound(extra: str, package: str) -> str:
+    (requirement,) = [one for one in map(Requirement, EXTRAS[extra]) if one.name == package]
+    (bound,) = [one.version for one in requirement.specifier if one.operator == ">="]
+    return bound
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("scheme", "extra", "driver", "old"),
+    [
+        ("postgres", "postgres", "asyncpg", "0.31.0"),
+        ("kafka", "kafka", "aiokafka", "0.9.0"),
+        ("amqp", "rabbit", "aiormq", "7.2.7"),
+        ("mysql", "mysql", "asyncmy", "0.2.16"),
+        ("nats", "nats", "nats-py", "2.16.0rc1"),
+    ],
+)
+def test_a_driver_below_the_bound_of_its_extra_is_refused(tmp_path, scheme, extra, driver, old) -> None:
+    metadata = tmp_path / f"{driver.replace('-', '_')}-{old}.dist-info/METADATA"  # it hides the installed one
+    metadata.parent.mkdir()
+    metadata.write_text(f"Name: {driver}\nVersion: {old}\n")
+    need = f"{driver} {lower_bound(extra, driver)} or later, but {old} is installed: pip install 'streamfw[{extra}]'"
+    programs = {
+        "streamfw": f"import streamfw_{extra}",
+        f"the {scheme} broker": f"from streamfw import App; App(broker='{scheme}://127.0.0.1:1').build()",
+    }
+    for subject, program in programs.items():
+        ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)
+        assert ended.returncode == 1
+        assert f"{subject} needs {need}\n" in ended.stderr
+
+
+@pytest.mark.parametrize("installed", ["0.32", "0.32.1", "0.100.0", "1.0.0rc1", PackageNotFoundError()])
+def test_a_later_driver_and_one_without_metadata_pass(monkeypatch, installed) -> None:
+    version = Mock(side_effect=[installed])
+    monkeypatch.setattr("importlib.metadata.version", version)
+    require_driver("asyncpg", "0.32", extra="postgres")
+    version.assert_called_once_with("asyncpg")

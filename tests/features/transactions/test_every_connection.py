@@ -86,7 +86,7 @@ IN_EACH_RUN = [
 @pytest.mark.long
 def test_no_other_module_opens_a_connection():
     opening = re.compile(
-        r"(asyncpg|psycopg|pymysql)\.connect[(,]|asyncpg\.create_pool\(|_DRIVER_CLASS\(|_login\.connect\(\s*\*\*host_options"
+        r"(asyncpg|psycopg|pymysql)\.connect[(,]|asyncpg\.create_pool\(|asyncmy\.Connection\(|_login\.connect\(\s*\*\*host_options"
         r"|connections\.create_connection\(|create_(async_)?engine\("
     )
     found = set()

@@ -3,7 +3,6 @@
 import asyncio
 import time
 
-import asyncpg
 import pytest
 
 from streamfw import App
@@ -99,12 +98,7 @@ async def test_a_shutdown_after_that_time_uses_no_attempt(site, kind):
             await app.publish("orders", 1)
             dead = await Administration.of(app.connection()).dead_letters("orders.dead")
             await eventually(ended)
-            letters = await dead.list()
-    if kind == "async session" and asyncpg.__version__.startswith("0.31."):  # it discards the server's last message
-        assert len(letters) == 1
-        assert "probably because its session has idle_in_transaction_session_timeout" in repr(letters)
-    else:
-        assert site.sales() == [1]
+    assert site.sales() == [1]
 
 
 @pytest.mark.parametrize("site", ["mysql"], indirect=True)

@@ -207,11 +207,9 @@ async def test_also_behind_a_pooler(cell_name, server, tmp_path, caplog):
 
     The log has only the first error of the outage, which may be that of the cut connection.
     """
-    drops_the_reason = asyncpg.__version__.startswith("0.31.")
-    cause = "was closed" if drops_the_reason else "was closed: "
     for refusal in server.refusals[:-1]:
         await assert_outlasts(
-            refusal._replace(cause=cause),
+            refusal._replace(cause="was closed: "),
             server,
             *shop(cell_name, server, tmp_path),
             caplog,

@@ -21,7 +21,6 @@ from streamfw_rabbit.admin.browser import QueueBrowser, TakenMessage, browse_que
 from streamfw_rabbit.admin.consuming_browsers import KeptQueueBrowser
 from streamfw_rabbit.admin.requeue import adopt_dead_letters
 from streamfw_rabbit.amqp.channel import Properties, RawDelivery, Receipts
-from streamfw_rabbit.amqp.connection import WriteQueue
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.errors import NotFound
 from streamfw_rabbit.settings import HIGH_DELIVERY_LIMIT
@@ -97,13 +96,15 @@ def written(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     names[60, 20] = "consume"
     found: list[str] = []
 
-    async def look(queue: WriteQueue, frame: ChannelFrame) -> None:
-        method = struct.unpack_from(">HH", frame.payload, 7)
-        found.append(names.get(method, str(method)))
-        await real(queue, frame)
+    def look(channel_number: int, frames: Any, *others: Any, **options: Any) -> ChannelFrame:
+        frame = real(channel_number, frames, *others, **options)
+        if channel_number:  # 0 is the connection itself
+            method = struct.unpack_from(">HH", frame.payload, 7)
+            found.append(names.get(method, str(method)))
+        return frame
 
-    real = WriteQueue.put
-    monkeypatch.setattr(WriteQueue, "put", look)
+    real = ChannelFrame.marshall
+    monkeypatch.setattr(ChannelFrame, "marshall", look)
     return found
 
 

@@ -12,10 +12,8 @@ from aiormq.abc import ChannelFrame
 from pamqp import commands
 from pamqp.base import Frame
 
-from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerUnavailable
 from streamfw_rabbit.amqp.channel import NACKED, OPEN, SEQUENCE_HEADER, Properties, Receipts, Returned
-from streamfw_rabbit.amqp.connection import WriteQueue
 from streamfw_rabbit.amqp.fast_channel import FastChannel
 from streamfw_rabbit.amqp.frame_reader import properties_of
 from streamfw_rabbit.errors import AccessRefused, ChannelGone, CloseReason, NotFound, TopologyMismatch
@@ -663,20 +661,3 @@ async def test_a_queue_that_somebody_has_for_himself_may_come_free(rabbit: Rabbi
         channel = await r.channel()
         with pytest.raises(ChannelGone, match="exclusive"):
             await channel.consume("c", "second")
-
-
-# ---------------------------------------------------------------------- the library's queue
-
-
-async def test_a_close_ok_waits_for_its_place() -> None:
-    """The library drops it when its queue is full, and then the channel's number is burnt."""
-    queue: asyncio.Queue[ChannelFrame] = asyncio.Queue(maxsize=1)
-    writes = WriteQueue(queue, Supervisor())
-    first = ChannelFrame(b"\1\0\1\0\0\0\5" + b"\0\x3c\0\x50" + b"\xce", False)
-    close_ok = ChannelFrame.marshall(1, [aiormq.spec.Channel.CloseOk()])
-    writes.put_nowait(first)
-    with pytest.raises(asyncio.QueueFull):
-        writes.put_nowait(first)
-    writes.put_nowait(close_ok)
-    assert await queue.get() is first
-    assert await queue.get() is close_ok

@@ -171,7 +171,7 @@ short = st.text(max_size=40)
 # pamqp refuses to make a frame with other names of exchanges and queues; the server does not, and reading neither does.
 entities = st.from_regex(r"[a-zA-Z0-9_.:-]{0,20}", fullmatch=True)
 timestamps = st.integers(0, 2**32 - 1).map(lambda seconds: datetime.fromtimestamp(seconds, tz=UTC))
-scales = st.integers(0, 6 if pamqp.__version__.startswith("3.") else 9)  # pamqp 3 writes 1E-7 as 0
+scales = st.integers(0, 9)
 decimals = st.builds(lambda number, scale: Decimal(number).scaleb(-scale), st.integers(0, 2**31 - 1), scales)
 no_integers = st.one_of(
     st.none(), st.booleans(), st.text(max_size=30), timestamps, decimals, st.binary(max_size=20).map(bytearray)

@@ -71,7 +71,7 @@ class Box(msgspec.Struct, Generic[T]):
 
 
 class Tree(msgspec.Struct):
-    id: "Tree | None"  # noqa: UP037 - msgspec 0.20 evaluates it at once
+    id: Tree | None
 
 
 @dataclasses.dataclass
