@@ -25,7 +25,7 @@ else:
 
 from streamfw.contracts.store.offsets import MemoryOffsets
 from streamfw.vocabulary.parameters import DeliveryField
-from streamfw_rabbit.amqp.channel import Properties
+from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.stream.server_offsets import ServerOffsets
 from streamfw_rabbit.stream.stream import Stream
 from streamfw_rabbit.topology.exchange import Exchange

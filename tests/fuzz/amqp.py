@@ -7,7 +7,7 @@ from aiormq.exceptions import AMQPConnectionError
 from pamqp.header import ContentHeader
 
 from streamfw_rabbit.amqp import field_tables, frame_parser, frame_reader, message_headers, properties
-from streamfw_rabbit.amqp.channel import Properties
+from streamfw_rabbit.amqp.values import Properties
 
 
 def seeds():

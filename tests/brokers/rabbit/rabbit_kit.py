@@ -5,8 +5,10 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from streamfw_rabbit.amqp.channel import Channel, Properties, PublishResult, RawDelivery, Receipts
+from streamfw_rabbit.amqp.channel import Channel
+from streamfw_rabbit.amqp.receipts import PublishResult, Receipts
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor, ServerConnection
+from streamfw_rabbit.amqp.values import Properties, RawDelivery
 from streamfw_rabbit.errors import CloseReason
 from tests.helpers import PATIENCE, eventually
 from tests.services.rabbit import Rabbit

@@ -20,7 +20,8 @@ from streamfw_rabbit import Exchange, RabbitQueue, TopologyMismatch
 from streamfw_rabbit.admin.browser import QueueBrowser, TakenMessage, browse_queue
 from streamfw_rabbit.admin.consuming_browsers import KeptQueueBrowser
 from streamfw_rabbit.admin.requeue import adopt_dead_letters
-from streamfw_rabbit.amqp.channel import Properties, RawDelivery, Receipts
+from streamfw_rabbit.amqp.receipts import Receipts
+from streamfw_rabbit.amqp.values import Properties, RawDelivery
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.errors import NotFound
 from streamfw_rabbit.settings import HIGH_DELIVERY_LIMIT

@@ -13,9 +13,9 @@ from pamqp import commands
 from pamqp.base import Frame
 
 from streamfw.errors import BrokerUnavailable
-from streamfw_rabbit.amqp.channel import NACKED, OPEN, SEQUENCE_HEADER, Properties, Receipts, Returned
-from streamfw_rabbit.amqp.fast_channel import FastChannel
 from streamfw_rabbit.amqp.frame_reader import properties_of
+from streamfw_rabbit.amqp.receipts import NACKED, OPEN, Receipts, Returned
+from streamfw_rabbit.amqp.values import SEQUENCE_HEADER, Properties
 from streamfw_rabbit.errors import AccessRefused, ChannelGone, CloseReason, NotFound, TopologyMismatch
 from tests.brokers.rabbit.rabbit_kit import Tap, ended, publish, rig, send
 from tests.helpers import eventually
@@ -149,7 +149,6 @@ async def test_a_malformed_message_is_bad_alone(rabbit: Rabbit) -> None:
     async with rig(rabbit) as writer, rig(rabbit) as r:
         await r.queue()
         channel = await writer.channel(confirms=True)
-        assert isinstance(channel, FastChannel)
         receipts = Receipts(3)
         for place, message_id in enumerate(("good", "bad-id", "good too")):
             properties = Properties(message_id=message_id, raw_headers={"a": 1})

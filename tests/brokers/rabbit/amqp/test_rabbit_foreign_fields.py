@@ -4,9 +4,10 @@ import struct
 
 from streamfw import App, Message, Retry, subscriber
 from streamfw_rabbit import RabbitBroker
-from streamfw_rabbit.amqp.channel import Properties, Receipts, Returned
 from streamfw_rabbit.amqp.field_tables import decode_table, encode_table
 from streamfw_rabbit.amqp.properties import decode
+from streamfw_rabbit.amqp.receipts import Receipts, Returned
+from streamfw_rabbit.amqp.values import Properties
 from tests.brokers.rabbit.rabbit_kit import rig
 from tests.helpers import eventually
 

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from streamfw.message import ERROR, ERROR_TYPE, ORIGIN, Headers, Outgoing
 from streamfw_rabbit.amqp import properties as _content
-from streamfw_rabbit.amqp.channel import FieldValue, Properties
 from streamfw_rabbit.amqp.message_headers import (
     ATTEMPT_HEADER,
     KEY_HEADER,
@@ -23,6 +22,7 @@ from streamfw_rabbit.amqp.message_headers import (
     server_dead_letter_headers,
     visible_headers,
 )
+from streamfw_rabbit.amqp.values import FieldValue, Properties
 from streamfw_rabbit.consume.delivery import delivery_factory
 
 Pairs = tuple[tuple[str, bytes | None], ...]

@@ -7,7 +7,7 @@ import ssl
 import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, cast
+from typing import Any
 
 import aiormq
 import pytest
@@ -15,9 +15,10 @@ from pamqp import commands
 
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable
 from streamfw_rabbit.amqp import supervisor as module
-from streamfw_rabbit.amqp.channel import OPEN, Properties, Receipts
-from streamfw_rabbit.amqp.fast_channel import FastConnection, _FastProtocol
+from streamfw_rabbit.amqp.connection import ServerConnection
+from streamfw_rabbit.amqp.receipts import OPEN, Receipts
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor
+from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.errors import (
     AccessRefused,
     ChannelGone,
@@ -168,7 +169,7 @@ async def test_a_busy_connection_is_alive_to_the_library(rabbit: Rabbit, monkeyp
         while loop.time() < end:
             assert await publish(channel, "q", b"x") == [None]
             await asyncio.sleep(0.01)
-        protocol = cast("_FastProtocol", r.connection._protocol)
+        protocol = r.connection._protocol
         assert 2 <= protocol.fake_heartbeats <= 4
 
 
@@ -441,7 +442,6 @@ async def test_a_damaged_stream_is_reported_and_the_connection_replaced(rabbit: 
     async with rig(rabbit) as r:
         channel = await r.channel()
         first = r.connection
-        assert isinstance(first, FastConnection)
         first._protocol.data_received(b"not a frame at all")
         closed = await ended(channel)
         assert (closed.kind, closed.text) == ("lost", "the server's stream is damaged: a frame of unknown type 110")
@@ -454,7 +454,7 @@ async def test_a_connection_that_cannot_be_made_is_refused(rabbit: Rabbit, monke
     def broken(*_: object, **__: object) -> None:
         raise AttributeError("changed in aiormq")
 
-    monkeypatch.setattr(FastConnection, "__init__", broken)
+    monkeypatch.setattr(ServerConnection, "__init__", broken)
     error = await refused(rabbit)
     assert "changed in aiormq" in str(error)
 

@@ -26,9 +26,10 @@ from streamfw_rabbit.amqp import field_tables as _tables
 from streamfw_rabbit.amqp import frame_parser as _wire
 from streamfw_rabbit.amqp import frame_writer as _frames
 from streamfw_rabbit.amqp import properties as _content
-from streamfw_rabbit.amqp.channel import SEQUENCE_HEADER, Properties, RawDelivery, Returned
 from streamfw_rabbit.amqp.frame_reader import FrameReader, properties_of
 from streamfw_rabbit.amqp.frame_writer import DoesNotFit
+from streamfw_rabbit.amqp.receipts import Returned
+from streamfw_rabbit.amqp.values import SEQUENCE_HEADER, Properties, RawDelivery
 
 FRAME_MAX = 256
 ROOM = FRAME_MAX - 8

@@ -7,8 +7,8 @@ import pytest
 
 from streamfw import App, DeadLetter, Message, Retry, subscriber
 from streamfw_rabbit import RabbitBroker
-from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.message_headers import add_expiration_header
+from streamfw_rabbit.amqp.values import Properties
 from tests.brokers.rabbit.rabbit_broker_kit import Raw, new_name
 from tests.helpers import eventually
 from tests.services.rabbit import Rabbit

@@ -15,8 +15,8 @@ from streamfw.errors import Rejected, Unroutable, Unsupported
 from streamfw.outcome import Retry
 from streamfw.testing.conformance import Member
 from streamfw_rabbit import Exchange, RabbitBroker, RabbitQueue
-from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.message_headers import ATTEMPT_HEADER, REMAINING_DELAY_HEADER, ROUTE_HEADER, times_returned
+from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.consume import retry_publisher
 from streamfw_rabbit.consume.delivery import RabbitDelivery

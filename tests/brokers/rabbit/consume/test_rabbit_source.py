@@ -13,7 +13,8 @@ from streamfw.errors import BrokerRefused, BrokerUnavailable, StaleDelivery
 from streamfw.outcome import ACK, Drop, Outcome, Retry
 from streamfw.testing.conformance import Member
 from streamfw_rabbit import Exchange, MessageProperties, RabbitBroker, RabbitQueue, RoutingKey
-from streamfw_rabbit.amqp.channel import Channel, Properties
+from streamfw_rabbit.amqp.channel import Channel
+from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.consume.consumer import Consumer
 from streamfw_rabbit.consume.delivery import RabbitDelivery

@@ -12,9 +12,10 @@ from streamfw import App, DeadLetter, Message, Retry, subscriber
 from streamfw.errors import Rejected, TooLarge
 from streamfw.message import ERROR, LEFT_OUT
 from streamfw_rabbit import RabbitBroker
-from streamfw_rabbit.amqp.channel import Properties, Receipts
 from streamfw_rabbit.amqp.message_headers import KEY_HEADER
+from streamfw_rabbit.amqp.receipts import Receipts
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
+from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.errors import AccessRefused
 from tests.brokers.rabbit.rabbit_broker_kit import Raw, new_name, outgoing

@@ -18,7 +18,8 @@ from streamfw.errors import (
     Unroutable,
 )
 from streamfw_rabbit import Exchange, RabbitQueue
-from streamfw_rabbit.amqp.channel import OPEN, Properties, Receipts
+from streamfw_rabbit.amqp.receipts import OPEN, Receipts
+from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.connection import RabbitConnection
 from tests.brokers.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, raw, send, version_of
 from tests.helpers import eventually

@@ -33,7 +33,8 @@ from streamfw_rabbit import (
     Stream,
     TopologyMismatch,
 )
-from streamfw_rabbit.amqp.channel import Properties, Receipts
+from streamfw_rabbit.amqp.receipts import Receipts
+from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.errors import AccessRefused, NotFound
 from streamfw_rabbit.stream import membership as stream_readership
 from streamfw_rabbit.stream import stream as streams
