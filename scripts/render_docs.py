@@ -19,10 +19,9 @@ import msgspec
 import typer
 
 from streamfw import App, Limit, Message, Shared, every, subscriber
-from streamfw.administration.differences import USUAL_BEHAVIOUR, differences
+from streamfw.administration.differences import USUAL_BEHAVIOUR, differences, supported_calls
 from streamfw.broker import Broker, Exemption, Order, Subscription
 from streamfw.cli.commands import make_program
-from streamfw.cli.feature_uses import REFUSED, feature_providers
 from streamfw.config.settings import Settings, SubscriberSettings
 from streamfw.contracts.limits import RateStore
 from streamfw.contracts.store.marks import MarkStore
@@ -367,29 +366,29 @@ DECLARED = {
 }
 
 
-def providers_on(url: str, store: str | None) -> dict[str, str]:
-    """Who provides each feature, as the build of an app decides it."""
+def supported_on(url: str, store: str | None) -> dict[str, bool]:
+    """Whether each feature works, as the build of an app decides it."""
     brokers, found = {"default": url} | ({store: "postgres://store/shop"} if store else {}), {}
     for name, declare in DECLARED.items():
 
         async def handle(message: Message) -> None: ...
 
         try:
-            one = App(declare(handle), name="shop", brokers=brokers, store=store).build().subscribers[0]
-            found[name] = "store" if one.from_store else "broker"
+            App(declare(handle), name="shop", brokers=brokers, store=store).build()
+            found[name] = True
         except ExceptionGroup:
-            found[name] = REFUSED
+            found[name] = False
     built = App(brokers=brokers, store=store).build()
-    calls = feature_providers(built.brokers["default"], built.publish_paths["default"].waiting is not None)
-    return found | {f"`{name.replace(', ', '`, `')}`": who for name, who in calls.items()}
+    calls = supported_calls(built.brokers["default"], built.publish_paths["default"].waiting is not None)
+    return found | {f"`{name.replace(', ', '`, `')}`": works for name, works in calls.items()}
 
 
 def provided(broker: Broker) -> dict[str, str | bool]:
     """The column of one broker in the table of features: whether each works, and whether it needs a store."""
-    alone, stored = providers_on(broker.url, None), providers_on(broker.url, "db")
-    cells: dict[str, str | bool] = {name: who != REFUSED for name, who in alone.items()}
-    for name, who in stored.items():
-        if who != REFUSED and not cells[name]:
+    alone, stored = supported_on(broker.url, None), supported_on(broker.url, "db")
+    cells: dict[str, str | bool] = dict(alone)
+    for name, works in stored.items():
+        if works and not cells[name]:
             cells[name] = "with a store"
     if not cells["`priority=`"] and (option := broker.capabilities.priorities_option):
         cells["`priority=`"] = f"with `{option}`"

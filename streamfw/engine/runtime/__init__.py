@@ -40,5 +40,5 @@ Beside these steps:
 - Control by the source: `pump_controller`, which pauses the workers by `worker_pauses`, and cancels their handlers by
   `key_handover`.
 - Health: `pump_diagnosis` reads the records of `streamfw.engine.health`. `unstarted_messages` measures what waits in
-  the process, and `worker_demand` whether more workers would help. `pump_readings` has the gauges.
+  the process. `pump_readings` has the gauges.
 """

@@ -114,8 +114,8 @@ def test_status_names_a_broker_without_administration(monkeypatch):
     monkeypatch.setattr(status, "places_of", lambda url, app: [place])
     monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(app=App(name="shop", broker="memory://")))
     with pytest.raises(CommandError, match=r"Plain cannot tell what waits$"):
-        status.raise_all(status.depths_of("plain://", None)[1])
+        status.raise_all(status.depths_with_brokers("plain://", None)[1])
     for subscriptions in ([Subscription("orders")], []):
         place.subscriptions = subscriptions
         with pytest.raises(CommandError, match=r"^plain://: Plain cannot tell what waits$"):
-            status.raise_all(status.depths_of(None, "shop:app")[1])
+            status.raise_all(status.depths_with_brokers(None, "shop:app")[1])

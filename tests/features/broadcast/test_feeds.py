@@ -33,7 +33,7 @@ class Server(ListenerGroups):
         self.published = SimpleNamespace(has_published=has_published, namesakes=set())
         broker = SimpleNamespace(connection_type=kind or Server, process_local=process_local)
         path = SimpleNamespace(preparer=SimpleNamespace(broadcasts=self.published), codec=JsonCodec())
-        self.hub = BroadcastHub(broker, lambda: self, path, set(subscribed), self.failures.append)
+        self.hub = BroadcastHub(broker, lambda: self, path, bool(subscribed), self.failures.append)
 
     async def open_broadcast(self, subscription):
         self.opened_at.append(elapsed())
