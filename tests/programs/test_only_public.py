@@ -9,7 +9,7 @@ import pytest
 from tests import public_names
 
 HERE = Path(__file__).parent
-PUBLIC = {line.path for line in public_names.lines()}
+PUBLIC = set(public_names.names_in())
 PUBLIC_MODULES = {name.rpartition(".")[0] for name in PUBLIC}
 PATCHING = {"mock", "monkeypatch", "setattr", "delattr", "modules", "__dict__", "__import__"}
 WAITS = {f"tests.helpers.{name}" for name in ("PATIENCE", "eventually", "eventually_blocking")}

@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from tests.public_names import offered_by
+from tests.public_names import names_in
 
-from .history import HERE, OLD_PYTHON, RELEASES
+from .history import HERE, OLD_PYTHON
 from .surface import breaks
 from .upgrade_steps import CHANGED_SIGNATURES, UPGRADE_STEPS
 
@@ -42,7 +42,8 @@ for name, web in ("dashboard", dashboard._starlette), ("process", process):
 
 
 def test_names_and_signatures(release):
-    old = release.then(HERE / "surface.py", "members", stdin=json.dumps(offered_by(RELEASES[release.name])))
+    names = names_in(release.folder / "docs/reference/public-names.txt")
+    old = release.then(HERE / "surface.py", "members", stdin=json.dumps(names))
     new = release.now(HERE / "surface.py", "-", stdin=old, python=OLD_PYTHON)  # libraries give some signatures
     assert len(json.loads(old)) > 1000
     assert set(breaks(json.loads(old), json.loads(new))) == set(CHANGED_SIGNATURES.get(release.name, []))

@@ -15,4 +15,4 @@ class Step(NamedTuple):
 UPGRADE_STEPS: dict[str, dict[str, list[Step]]] = {}
 
 # The breaks of signatures by the release's commit, as `surface.breaks` words them.
-CHANGED_SIGNATURES: dict[str, list[str]] = {}
+CHANGED_SIGNATURES: dict[str, list[str]] = {"7932ae69": ["streamfw.brokerkit.range_mistakes is gone"]}

@@ -20,7 +20,7 @@ URL = "nats://127.0.0.1:1"
 
 
 def test_it_imports_only_current_public_names():
-    current = {line.path for line in public_names.lines()}
+    current = set(public_names.names_in())
     imported = set()
     for path in Path(streamfw_nats.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
