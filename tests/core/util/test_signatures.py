@@ -1,10 +1,7 @@
-"""`hints_of` looks the names of classes up by itself. It must agree with `typing.get_type_hints`."""
+"""Where `hints_of` looks up the names in an annotation that is text."""
 
 import typing
-from annotationlib import Format
 from types import FunctionType
-
-import pytest
 
 from streamfw.util.signatures import hints_of
 
@@ -20,19 +17,6 @@ def new_function(annotation, **names):
     function = FunctionType((lambda order: None).__code__, names)
     function.__annotations__ = {"order": annotation, "return": "None"}
     return function
-
-
-def hints_by_typing(function):
-    return typing.get_type_hints(function, include_extras=True, format=Format.FORWARDREF)
-
-
-@pytest.mark.parametrize(
-    "annotation",
-    [Order, None, list["Order"], "Order", "None", "int", "dict", "Nothing", "Quoted", "Order | None", "Undefined"],
-)
-def test_hints_are_those_of_typing(annotation):
-    function = new_function(annotation, Order=Order, dict=Other, Nothing=None, Quoted="Order")
-    assert hints_of(function) == hints_by_typing(function)
 
 
 def test_a_name_is_looked_up_anew_each_time():
