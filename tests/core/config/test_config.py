@@ -118,7 +118,7 @@ def test_every_mistake_is_named_by_its_path(write: Write) -> None:
     assert sorted(wrong(path)) == [
         "brokers.second: is a table, [brokers.second]",
         "brokers.third.url: is text, not int",
-        "drain_timeout: -1.0 is no number of seconds, zero or more",
+        "drain_timeout: -1.0: a number of seconds, zero or more, is needed",
         "nmae: unknown option; did you mean 'name'?",
         "subscribers.bill.timeout: Expected `float | null`, got `array`",
         "subscribers.ship.wokers: unknown option; did you mean 'workers'?",
@@ -138,9 +138,9 @@ def test_what_is_right_is_read_all_the_same(write: Write) -> None:
 def test_variables_are_named() -> None:
     assert wrong(NAMEE="x") == ["namee: unknown option; did you mean 'name'? (set by STREAMFW_NAMEE)"]
     assert wrong(WAIT="long") == ["wait: Expected `float | null`, got `str` (set by STREAMFW_WAIT)"]
-    assert wrong(WAIT="nan") == ["wait: nan is no number of seconds, zero or more (set by STREAMFW_WAIT)"]
+    assert wrong(WAIT="nan") == ["wait: nan: a number of seconds, zero or more, is needed (set by STREAMFW_WAIT)"]
     assert wrong(DRAIN_TIMEOUT="inf") == [
-        "drain_timeout: inf is no number of seconds, zero or more (set by STREAMFW_DRAIN_TIMEOUT)"
+        "drain_timeout: inf: a number of seconds, zero or more, is needed (set by STREAMFW_DRAIN_TIMEOUT)"
     ]
     assert wrong(NAME="") == ["name: the name of an app is not empty (set by STREAMFW_NAME)"]
     assert wrong(BROKERS__="x") == ["STREAMFW_BROKERS__: an empty name between underscores"]

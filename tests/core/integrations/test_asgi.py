@@ -136,7 +136,7 @@ async def test_a_server_does_not_start_with_an_app_that_cannot() -> None:
     @subscriber("orders", workers=0)
     async def ship(item: str) -> None: ...
 
-    with pytest.raises(ExceptionGroup, match="workers: 0 is below 1"):
+    with pytest.raises(ExceptionGroup, match="workers: 0: a whole number of at least 1 is needed"):
         async with lifespan(App(ship), own)(None):
             pass
     refusing = App(brokers={"default": FakeBroker(BrokerRefused("the password is wrong"))})

@@ -325,7 +325,7 @@ def query(page: int) -> int:
         ({"dependencies": [Depends()]}, "Depends takes a function or a class"),
         ({"dependencies": [Depends(query)], "run_in": "process"}, "providers stay in the app's own process"),
         ({"jobs_per_process": 2}, "it replaces child processes"),
-        ({"jobs_per_process": 0}, "0 is below 1"),
+        ({"jobs_per_process": 0}, "0: a whole number of at least 1 is needed"),
     ],
 )
 def test_mistakes_are_found_at_build(options: dict[str, Any], mistake: str) -> None:

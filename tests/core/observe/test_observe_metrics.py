@@ -209,7 +209,7 @@ def test_durations_that_are_no_answer() -> None:
     @subscriber("a", durations="yes")  # type: ignore[arg-type]
     async def one(order: int) -> None: ...
 
-    with pytest.raises(ExceptionGroup, match="durations: 'yes' is neither True nor False"):
+    with pytest.raises(ExceptionGroup, match="durations: 'yes': True or False is needed"):
         App(one).build()
 
 

@@ -96,8 +96,8 @@ def test_a_hangup_that_is_ignored_stays_ignored(start: Start, options: tuple[str
 def test_every_mistake_is_said(start: Start) -> None:
     running = start("service:wrong")
     assert running.code() == 1
-    assert "1. first('a'): workers: 0 is below 1" in running.said
-    assert "2. second('b'): attempts: 0 is below 1" in running.said
+    assert "1. first('a'): workers: 0: a whole number of at least 1 is needed" in running.said
+    assert "2. second('b'): attempts: 0: a whole number of at least 1 is needed" in running.said
     assert "Traceback" not in running.said
 
 
@@ -224,7 +224,11 @@ def test_a_signal_while_a_worker_still_imports(start: Start, tmp_path: Path) -> 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("app", "said"),
-    [("wrong", "1. first('a'): workers: 0 is below 1"), ("refused", "the password is wrong"), ("absent", "Apps in it")],
+    [
+        ("wrong", "1. first('a'): workers: 0: a whole number of at least 1 is needed"),
+        ("refused", "the password is wrong"),
+        ("absent", "Apps in it"),
+    ],
 )
 def test_what_cannot_start_is_said_once(start: Start, app: str, said: str) -> None:
     running = start(f"service:{app}", "--workers", "3")
