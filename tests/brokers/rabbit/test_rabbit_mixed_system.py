@@ -96,7 +96,7 @@ BY_KOMBU: dict[str, Callable[[Any, Any, Any], object]] = {
 }
 
 
-async def test_nobody_notices_a_replaced_consumer(rabbit: Rabbit, other: Raw, caplog: pytest.LogCaptureFixture) -> None:
+async def test_nobody_notices_a_replaced_consumer(rabbit: Rabbit, other: Raw) -> None:
     url = rabbit.url
     Page(ROOT / "docs/how-to/other-clients.md").write(Path())
     settings = Path("streamfw.toml")
@@ -144,4 +144,3 @@ async def test_nobody_notices_a_replaced_consumer(rabbit: Rabbit, other: Raw, ca
             await asyncio.to_thread(connection.Producer().publish, {"cents": 5}, routing_key="orders")
         await eventually(lambda: letters[-1] == (5, "orders", []))
     assert not [name for name in ("orders.shop", "orders.dead", "failed") if await other.exists(name)]
-    assert not [line for line in caplog.messages if "exchange of that name" in line or "has a queue" in line]

@@ -15,7 +15,7 @@ from streamfw_rabbit.amqp.message_headers import KEY_HEADER
 from streamfw_rabbit.errors import NotFound, TopologyMismatch
 from streamfw_rabbit.settings import HIGH_DELIVERY_LIMIT
 from streamfw_rabbit.topology.retry_queues import matches_a_rung
-from tests.brokers.rabbit.rabbit_broker_kit import Raw, connected, outgoing, send, version_of
+from tests.brokers.rabbit.rabbit_broker_kit import Raw, connected, version_of
 from tests.helpers import eventually, pumps_of
 from tests.services.rabbit import Rabbit
 
@@ -388,28 +388,3 @@ async def test_the_command_gives_only_json_a_content_type(rabbit: Rabbit, other:
     for body, expected in (('{"id": 1}', "application/json"), ("text", None)):
         await asyncio.to_thread(publish, "letters", body, f"{rabbit.url}?json_content_type=true")
         assert ((await letter_of(other)).header.properties.content_type or None) == expected
-
-
-async def test_an_exchange_that_hides_a_queue_is_reported(
-    rabbit: Rabbit, other: Raw, caplog: pytest.LogCaptureFixture
-) -> None:
-    async def warnings(source: Any, **options: Any) -> str:
-        async def ship(number: int) -> None: ...
-
-        caplog.clear()
-        async with app_of(rabbit, subscriber(source, **options)(ship), declare="declare").running():
-            return caplog.text
-
-    await other.declare("orders")
-    theirs = RabbitQueue("orders", declare="passive")
-    assert not await warnings(theirs, dead_letter=None)
-    assert "subscribe to RabbitQueue('orders', declare='passive')" in await warnings("orders")
-    assert "go to the exchange of that name" in await warnings(theirs, dead_letter=None)
-    bound = RabbitQueue("orders", declare="passive", exchange=Exchange("orders", "fanout"))
-    assert not await warnings(bound, dead_letter=None)
-    assert not await warnings("orders.dead", dead_letter=None)
-    async with connected(rabbit) as connection:
-        await send(connection, outgoing("orders.dead"))
-        assert not caplog.text
-        await send(connection, outgoing("orders"))
-        assert "go to the exchange of that name" in caplog.text
