@@ -44,7 +44,7 @@ def refused(words):
         ({"form": "locks"}, {}, "form='locks': one of lease, rowlock, advisory"),
         ({"due": ""}, {}, "due='': text is needed"),
         ({"id": ()}, {}, "id='': text is needed"),
-        ({"lease": 0}, {}, "lease=0): seconds from 1"),
+        ({"lease": 0}, {}, "lease=0: a number from 1"),
         ({"done": "at", "due": "at"}, {}, "column 'at' is both done= and due="),
         ({"on_done": "delete from t where id = :id"}, {}, "or give on_dead="),
         ({"on_dead": "delete from t"}, {}, "on_dead= does not say which row it means: use :id"),
