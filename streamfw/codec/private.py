@@ -7,6 +7,6 @@ from streamfw.errors.private_parts import PrivateParts
 PYDANTIC_VALIDATORS: Final = PrivateParts(
     "pydantic",
     "2.14.4",
-    "a field that is published under another name than its model reads makes its message a dead letter",
+    "a model cannot read a field that it publishes under another name",
     {"pydantic_core:SchemaValidator": "_use_prebuilt"},  # since pydantic 2.13
 )

@@ -1,7 +1,7 @@
 """The undocumented parts of SQLAlchemy that tell what a handler's session does, and when its transaction ends.
 
 SQLAlchemy's events come too late for the ends. By then, a rollback has reached the connection, and a close has dropped
-the unflushed objects. `SESSION_PARAMETER` checks that the names still exist.
+the unflushed objects. `sqlalchemy.SESSIONS` checks that the names still exist.
 """
 
 import sys
@@ -12,18 +12,6 @@ from sqlalchemy import Connection, CursorResult, Engine, PoolProxiedConnection, 
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util.concurrency import in_greenlet
 
-from . import PrivateParts
-
-SESSION_PARAMETER: Final = PrivateParts(
-    "SQLAlchemy",
-    "2.1.11",
-    "a handler cannot take a session as a parameter",
-    {
-        "sqlalchemy.engine:Connection": "_execute_context",
-        "sqlalchemy.orm:Session": "_autobegin_t _close_impl _is_clean _transaction",
-        "sqlalchemy.orm:SessionTransaction": "_connection_for_bind _connections _prepare_impl _state",
-    },
-)
 _REPLACED_METHODS: Final = ("_autobegin_t", "_close_impl")
 _OWN_PACKAGES: Final = ("sqlalchemy", "streamfw")  # they report what they send
 
@@ -129,7 +117,7 @@ def observe_transactions(session: Session, observer: TransactionObserver) -> Non
     """Report the ends of the session's transactions, until `stop_observing`. Only this one session is changed."""
 
     def begin(begin: bool = False) -> SessionTransaction:
-        is_new = session._transaction is None
+        is_new = not session.in_transaction()
         transaction = type(session)._autobegin_t(session, begin)
         if is_new:
             transaction.__class__ = _ObservedTransaction

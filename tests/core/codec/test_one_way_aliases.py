@@ -4,7 +4,9 @@ import dataclasses
 from typing import Annotated
 
 import msgspec
+import pydantic
 import pytest
+from packaging.version import Version
 from pydantic import (
     AliasChoices,
     AliasPath,
@@ -21,12 +23,11 @@ from typing_extensions import TypedDict
 
 from streamfw import App, Batch, subscriber
 from streamfw.codec import JsonCodec, MsgpackCodec
-from streamfw.codec.private import PYDANTIC_VALIDATORS
 from streamfw.codec.row_types import RowType
 from streamfw.testing import TestApp
 
 CODECS = pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "msgpack"])
-READS_WRITTEN_NAMES = pytest.mark.skipif(PYDANTIC_VALIDATORS.problem is not None, reason="needs pydantic 2.13")
+READS_WRITTEN_NAMES = pytest.mark.skipif(Version(pydantic.VERSION) < Version("2.13"), reason="needs pydantic 2.13")
 
 
 @CODECS
@@ -219,7 +220,7 @@ def test_a_validator_may_convert_the_written_name_itself():
     ],
 )
 def test_an_older_pydantic_fails_a_body_with_only_the_written_name(monkeypatch, codec, annotation, body):
-    monkeypatch.setattr(PYDANTIC_VALIDATORS, "problem", "pip install")
+    monkeypatch.setattr(pydantic, "VERSION", "2.12.5")
     decode = codec.decoder(annotation)
     assert "dry_run=True" in repr(decode(codec.encode(body({"dry_run": True}))))
     with pytest.raises((ValueError, msgspec.ValidationError), match=r"published as 'dryRun'.*upgrade pydantic"):
@@ -227,7 +228,7 @@ def test_an_older_pydantic_fails_a_body_with_only_the_written_name(monkeypatch, 
 
 
 async def test_with_an_older_pydantic_such_a_body_is_a_dead_letter(monkeypatch):
-    monkeypatch.setattr(PYDANTIC_VALIDATORS, "problem", "pip install")
+    monkeypatch.setattr(pydantic, "VERSION", "2.12.5")
 
     @subscriber("cleanups")
     async def clean(cleanup: Cleanup) -> None: ...

@@ -1,7 +1,8 @@
-"""The private names of libraries: each is listed in one place, and its absence is told at the start."""
+"""The private names of libraries: each is listed in one place, and a program that needs a missing one is refused."""
 
 import argparse
 import ast
+import inspect
 import os
 import re
 import shutil
@@ -11,6 +12,7 @@ from functools import cache, partial
 from importlib import import_module
 from importlib.metadata import version
 from pathlib import Path
+from pkgutil import resolve_name
 from unittest import mock
 
 import pydantic
@@ -22,14 +24,21 @@ from streamfw.errors import BrokerRefused
 from streamfw.private import PrivateParts
 from streamfw.private.django import task_result_parts
 from tests.core.package.test_imports import files
+from tests.core.private.driver_names import DRIVER_NAMES
 
 # Private names of Python itself. `make newest` runs on each new version of it.
 OF_PYTHON = """_args _args_from_interpreter_flags _asdict _callback _clock_resolution _current_frames _exit
 _field_defaults _fields _fut_waiter _get_running_loop _getframe _getframemodulename _is_protocol _make
 _register_atexit _replace _scheduled _set_running_loop"""
-# These libraries have an upper bound, and their names are on the path of each message. So their packages use them
-# anywhere. The names of other libraries are used only where they are listed.
-BOUNDED = ("asyncpg", "asyncmy", "aiokafka", "aiormq", "rstream")
+# These attributes show only in the code of a function, so no app can check them.
+IN_FUNCTIONS = {
+    "anyio._core._eventloop:claim_worker_thread": "current_token",
+    "anyio._backends._asyncio:AsyncIOBackend.check_cancelled": "current_cancel_scope",
+    "django.test.utils:setup_test_environment": "saved_data",
+    "django.test.testcases:SimpleTestCase.ensure_connection_patch_method": "cls",
+    "sqlalchemy.dialects.postgresql.asyncpg:AsyncAdapt_asyncpg_dbapi.connect": "async_creator_fn",
+    "sqlalchemy.dialects.mysql.asyncmy:AsyncAdapt_asyncmy_dbapi.connect": "async_creator_fn",
+}
 
 
 @cache
@@ -44,17 +53,22 @@ def places():
 @cache
 def tables():
     found = [task_result_parts("django_tasks")]
-    for value in (value for place in places() for value in vars(import_module(place)).values()):
-        values = value.values() if isinstance(value, dict) else [value]
-        found += [one for one in values if isinstance(one, PrivateParts)]
-    return found
+    for place in places():
+        found += [value for value in vars(import_module(place)).values() if isinstance(value, PrivateParts)]
+    return found + [PrivateParts(package, "", "", names) for package, names in DRIVER_NAMES.items()]
 
 
 @pytest.mark.slow
 async def test_the_installed_libraries_have_all_names():  # a connection of asyncmy needs a loop
-    lacking = [one for one in tables() if one.problem]
+    lacking = [one.problem for one in tables() if one.problem]
     is_pydantic_old = Version(pydantic.VERSION) < Version("2.13")  # then such a message becomes a dead letter
-    assert lacking == ([PYDANTIC_VALIDATORS] if is_pydantic_old else [])
+    assert lacking == ([PYDANTIC_VALIDATORS.problem] if is_pydantic_old else [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("function", "name"), IN_FUNCTIONS.items())
+def test_a_function_of_a_library_still_uses_its_name(function, name):
+    assert re.search(rf"\b{name}\b", inspect.getsource(resolve_name(function)))
 
 
 def word(node):
@@ -86,23 +100,22 @@ def own_names(nodes):
 def test_no_private_name_is_used_without_being_listed():
     trees = {name: list(ast.walk(ast.parse(path.read_text()))) for name, path in files().items()}
     allowed = {name.partition(".")[0]: {*OF_PYTHON.split(), "_had_flags"} for name in trees}
+    # The names of a driver with an upper bound are on the path of each message, so its package uses them anywhere.
+    for package, names in DRIVER_NAMES.items():
+        allowed[package].update(re.findall(r"\w+", str(names)))
     listed = {}
     for name, tree in trees.items():
-        package = name.partition(".")[0]
         if name in places():
             texts = (one.value for one in tree if isinstance(one, ast.Constant))
-            listed[name] = set(re.findall(r"\w+", " ".join(map(str, texts)))) | {"_MySQLProtocol"}
-            unbounded = [
-                one for one in tables() if one.library not in BOUNDED and one in vars(sys.modules[name]).values()
-            ]
-            if package != "streamfw":
-                allowed[package] |= listed[name] - set(re.findall(r"\w+", str([one.names for one in unbounded])))
+            listed[name] = set(re.findall(r"\w+", " ".join(map(str, texts))))
         else:
-            allowed[package].update(own_names(tree))
+            allowed[name.partition(".")[0]].update(own_names(tree))
+    checked = set(re.findall(r"\w+", str([one.names for one in tables()])))
+    for name in listed:
+        listed[name] |= checked
     unlisted = {
         f"{name}: {used}"
         for name, tree in trees.items()
-        if name != "streamfw_mysql.asyncmy_compat"  # past releases do not change
         for used in private_names(tree)
         if used.startswith("_") and not used.endswith("__")
         if used not in allowed[name.partition(".")[0]] and used not in allowed["streamfw"]
@@ -114,6 +127,7 @@ def test_no_private_name_is_used_without_being_listed():
 class Base:
     def __init__(self):
         self._assigned = None
+        self.__mangled = None
 
 
 class Derived(Base):
@@ -122,7 +136,10 @@ class Derived(Base):
 
 
 def test_a_missing_name_is_refused_or_told_once(caplog):
-    names = {f"{__name__}:Derived": "_assigned _method _old|_method _only_read", f"{__name__}:Gone": "_any"}
+    names = {
+        f"{__name__}:Derived": "_assigned _Base__mangled _method _old|_method _only_read",
+        f"{__name__}:Gone": "_any",
+    }
     parts = PrivateParts("pytest", "1.0", "nothing works", names)
     text = f"pytest {version('pytest')} lacks Derived._only_read, {__name__}.Gone, so nothing works: pip install"
     with pytest.raises(BrokerRefused, match=re.escape(text)):
@@ -219,6 +236,17 @@ async def main():
 
 asyncio.run(main())
 """
+PUBLISHER = """
+import asyncio, {library}
+from streamfw import App
+
+async def main():
+    async with App(name="default", broker="sqlite:///shop.db").running() as app:
+        await app.publish("orders", 1)
+        print("it has published")
+
+asyncio.run(main())
+"""
 DJANGO = """
 import django
 from django.conf import settings
@@ -272,7 +300,7 @@ with SyncTestApp(app) as test:
     test.settle()
 """
 POSTGRES, SQLITE = "postgres://127.0.0.1:1/shop", "sqlite:///shop.db"  # a build does not connect
-REFUSED, WARNED, WARNED_THEN_REFUSED = (1, False), (0, True), (1, True)
+REFUSED, REFUSED_AT_THE_CALL = (1, False), (1, True)
 
 
 def repetition(*values):
@@ -286,19 +314,21 @@ def repetition(*values):
     [
         ("SQLAlchemy", "_prepare_impl", SESSION.format(url=SQLITE), REFUSED),
         ("SQLAlchemy", "_transaction", SESSION.format(url=POSTGRES), REFUSED),
-        ("aiosqlite", "_conn", CALLER, WARNED_THEN_REFUSED),
+        ("SQLAlchemy", "_is_clean", PUBLISHER.format(library="sqlalchemy"), REFUSED),
+        ("Django", "execute_wrappers", PUBLISHER.format(library="django.db"), REFUSED),
+        ("aiosqlite", "_conn", CALLER, REFUSED_AT_THE_CALL),
         repetition("aiosqlite", "_conn", SESSION.format(url=SQLITE), REFUSED),
         repetition("SQLAlchemy", "await_only", SESSION.format(url=SQLITE), REFUSED),
         repetition("SQLAlchemy", "_is_server_side", JOINED.format(url="mysql+pymysql://127.0.0.1:1/shop"), REFUSED),
-        repetition("dishka", "parent_container", DISHKA, WARNED),
+        repetition("dishka", "parent_container", DISHKA, REFUSED),
         repetition("psycopg", "_autocommit", BLOCKING_SESSION.format(url=POSTGRES), REFUSED),
         repetition("Django", "run_on_commit", DJANGO, REFUSED),
         repetition("Django", "_from_testcase", DJANGO, REFUSED),
-        repetition("Django", "close_if_health_check_failed", DJANGO, WARNED),
-        repetition("Django", "execute_wrappers", DJANGO, WARNED),
+        repetition("Django", "close_if_health_check_failed", DJANGO, REFUSED),
+        repetition("Django", "execute_wrappers", DJANGO, REFUSED),
         repetition("asgiref", "loop_thread_executors", DJANGO, REFUSED),
-        repetition("asgiref", "_restore_context", DJANGO, WARNED),
-        repetition("anyio", "claim_worker_thread", DJANGO, WARNED),
+        repetition("asgiref", "_restore_context", DJANGO, REFUSED),
+        repetition("anyio", "claim_worker_thread", DJANGO, REFUSED),
     ],
     ids=lambda value: value if isinstance(value, str) and "\n" not in value else "",
 )
@@ -309,6 +339,26 @@ def test_an_app_on_a_library_without_a_name(tmp_path, library, name, program, en
     told = rf"{library} {re.escape(version(library))} lacks [\w.]+\.{name}, so .+: pip install '{library}==\d"
     assert re.search(told, output), output
     assert "AttributeError" not in output
+
+
+@pytest.mark.sampled
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("package", "name", "imported"),
+    [
+        ("sqlalchemy", "_prepare_impl", "sqlalchemy.orm"),
+        ("sqlalchemy", "_is_clean", "json"),
+        ("django", "savepoint_ids", "django.db"),
+        ("django", "errors_occurred", "django.db"),
+        ("django", "execute_wrappers", "json"),
+        ("asgiref", "_restore_context", "django.db"),
+        ("aiosqlite", "_conn", "aiosqlite"),
+        ("anyio", "claim_worker_thread", "anyio"),
+    ],
+)
+def test_a_program_without_the_feature_does_not_need_its_names(tmp_path, package, name, imported):
+    renamed(tmp_path, package, name)
+    assert run(tmp_path, PUBLISHER.format(library=imported)) == (0, "it has published\n")
 
 
 @pytest.mark.slow
@@ -326,7 +376,9 @@ def test_each_name_is_missed_in_a_copy_without_it(tmp_path):
         for owner, names in parts.names.items():
             package = re.split(r"[.:]", owner)[0]
             for name in re.findall(r"(?<![\w|])_\w+(?![\w|])", names):
-                is_compiled = package in ("asyncmy", "pydantic_core") or "protocol" in owner.partition(":")[2].lower()
+                is_compiled = (
+                    package in ("asyncmy", "pydantic_core", "tests") or "protocol" in owner.partition(":")[2].lower()
+                )
                 if (owner, name) in tried or is_compiled:
                     continue
                 tried.add((owner, name))

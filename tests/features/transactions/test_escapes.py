@@ -341,14 +341,3 @@ async def test_a_session_may_leave_the_commit_to_the_owner_of_its_connection(sit
             await app.publish("sold", 1, using=session)
         assert caplog.messages == []
     assert site.waiting("sold") == [1]
-
-
-@on("sqlite")
-async def test_an_app_publishes_beside_a_django_that_cannot_list_its_open_connections(site, monkeypatch):
-    alias_of(site.url)
-    with monkeypatch.context() as old_django:
-        old_django.setattr("streamfw.private.django.TEST_CASES.problem", "Django 3.2 lacks atomic_blocks")
-        old_django.setattr(type(connections), "all", lambda _: [])
-        async with App(broker=site.url).running() as app:
-            await app.publish("sold", 1)
-    assert site.waiting("sold") == [1]
