@@ -253,7 +253,7 @@ async def test_the_claim_of_a_large_body_does_not_write_it_again(file, headers):
 
 
 async def test_an_old_library_is_refused(file, monkeypatch):
-    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 29, 0))
-    with pytest.raises(BrokerRefused, match=r"upgrade it to 3\.30"):
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 31, 1))
+    with pytest.raises(BrokerRefused, match=r"upgrade it to 3\.32"):
         async with file.broker().connect():
             pass

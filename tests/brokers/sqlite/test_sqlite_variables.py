@@ -1,8 +1,7 @@
-"""Libraries before 3.32 bind at most 999 variables in a statement."""
+"""SQLite binds at most 32,766 variables in a statement, unless its build allows more, as Debian's does."""
 
 import asyncio
 import sqlite3
-from contextlib import closing
 
 import pytest
 
@@ -10,35 +9,24 @@ from streamfw import App, subscriber
 from streamfw.broker import Settlement, Subscription
 from streamfw.outcome import ACK, DeadLetter, Retry
 from streamfw_sqlite import QueueTable
-from streamfw_sqlite.variables import fit_variable_limit
 from tests.helpers import worked_off
 
-MANY = 1100
+MANY = 33_000
 
 
 @pytest.fixture(autouse=True)
-def old_limit(monkeypatch):
+def default_limit(monkeypatch):
     connect = sqlite3.connect
 
     def limited(*arguments, **options):
         connection = connect(*arguments, **options)
-        connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 999)
+        connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 32_766)
         return connection
 
     monkeypatch.setattr(sqlite3, "connect", limited)
 
 
-def test_literals_mean_what_their_values_do():
-    values = [None, -1, 2**63 - 1, 0.1, b"", b"\0'", "", "'?--", "é\0😀", "1", "~0\0~1'~\0" * 600]
-    sql = f"select '?' /* ? */ as `?`, -- ?\n 1-?, {', '.join('?' * len(values))}"
-    with closing(sqlite3.connect(":memory:")) as connection:
-        wanted = connection.execute(sql, [-1, *values]).fetchall()
-        for limit in range(len(values) + 1):
-            connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, limit)
-            assert connection.execute(*fit_variable_limit(connection, sql, [-1, *values])).fetchall() == wanted
-
-
-@pytest.mark.slow
+@pytest.mark.long
 async def test_an_ordered_subscriber_with_many_workers(file):
     together = asyncio.Barrier(MANY)
 
@@ -52,8 +40,7 @@ async def test_an_ordered_subscriber_with_many_workers(file):
         await worked_off(lambda: len(file.bodies()))
 
 
-@pytest.mark.slow
-@pytest.mark.cases("slow", own=True)
+@pytest.mark.long
 @pytest.mark.parametrize("own", [False, True], ids=["standard", "own"])
 async def test_large_claims_settlements_and_commands(file, own):
     ids = ("a", "b", "c", "d", "e", "f")
