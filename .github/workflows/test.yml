@@ -52,13 +52,18 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE" # it belongs to another user than root
       - run: make ${{ matrix.target }}
 
-  matrix: # what is too dear for each change
+  weekly: # what is too dear for each change, and the releases that our upper bounds keep from users
+    name: ${{ matrix.target }}
     if: github.event_name == 'schedule'
     runs-on: ubuntu-latest
     container:
       image: python:3.14-bookworm
       options: --init
     timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [matrix, uncapped]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -68,4 +73,4 @@ jobs:
           go-version: "1.27"
           cache: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make matrix
+      - run: make ${{ matrix.target }}

@@ -37,7 +37,7 @@ SUPPORTED = releases_since("7932ae69")
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 UNPACKED = ROOT / ".cache/releases"
-# Releases have higher lower bounds than today's code, so `make lowest` names another environment for them.
+# Releases have other bounds than today's code, so `make lowest` and `make uncapped` name another environment for them.
 OLD_PYTHON = os.environ.get("TEST_RELEASES_PYTHON", sys.executable)
 # `scripts/setup releases` installs libraries.txt here.
 OLD_LIBRARIES = ROOT / ".venv/release-libraries"
