@@ -24,13 +24,13 @@ DRIVER_NAMES = {
         "asyncpg.connect_utils": "_can_use_connection _create_ssl_connection _parse_connect_arguments",
         "asyncpg.pool:PoolConnectionHolder": "_in_use _proxy _release _setup_inactive_callback",
         "asyncpg.pool:PoolConnectionProxy": "_con _detach _holder",
-        "asyncpg.protocol:Protocol": "_is_cancelling _wait_for_cancellation queries_count set_connection",
+        "asyncpg.protocol:Protocol": "_is_cancelling queries_count set_connection",
         "asyncpg.transaction:Transaction": "_state",
     },
     "streamfw_kafka": {
         "aiokafka.protocol.produce:ProduceRequest": "_topics",
         "aiokafka.conn:AIOKafkaConnection": "_closed_fut _last_action _loop _reader _request_timeout _requests "
-        "_send_sasl_token _versions _writer connected",
+        "_send_sasl_token _writer connected",
         "aiokafka.record.default_records": "_DefaultRecordBatchBuilderPy",
         "aiokafka.protocol.group:JoinGroupRequest": "_group_protocols",
         "aiokafka.client:AIOKafkaClient": "_conns _get_conn _md_synchronizer _metadata_update "
