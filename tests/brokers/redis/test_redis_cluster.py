@@ -166,18 +166,16 @@ async def test_tags_keep_services_apart_and_a_purge_finds_everything(cluster, ta
 
 
 @pytest.mark.parametrize("form", ["%s", "app:{%s}:orders"])
-async def test_a_stream_of_another_client_is_shared_by_its_tag(cluster, tag, form, caplog):
+async def test_a_stream_of_another_client_is_shared_by_its_tag(cluster, tag, form):
     name = form % tag
     with cluster.client() as client:
         client.xadd(name, {"body": "theirs"})
-        async with broker_of(cluster, connect_timeout=600).connect() as connection:
-            await connection.publish([outgoing(name)])
-            await eventually(lambda: f"?hash_tag={tag}" in caplog.text)
+        async with broker_of(cluster, connect_timeout=600).connect() as with_another_tag:
+            assert await with_another_tag.publish([outgoing(name)]) == [None]
         async with member(cluster, name=name, settings={"hash_tag": tag, "trim": False}) as one:
             await one.send(name, b"ours")
             assert [delivery.body for delivery in await one.take(2)] == [b"theirs", b"ours"]
         assert [fields[b"body"] for _, fields in client.xrange(name)] == [b"theirs", b"ours"]
-    assert caplog.text.count("?hash_tag=") == 1
 
 
 async def test_commands_wait_at_each_step_of_a_migration_and_run_once(cluster, tag):

@@ -60,7 +60,6 @@ async def test_shared_blocked_and_subscribed_connections_log_in_again(site, monk
             channel = await connection.open(Subscription("prices", source=Channel("prices")))
             fetches = asyncio.gather(stream.fetch(1, 1000), channel.fetch(1, 1000))
             await eventually(lambda: set(connections(client).values()) == {"N", "b", "P"})
-            await eventually(lambda: not any("outside" in task.get_name() for task in asyncio.all_tasks()))
             ports = set(connections(client))
 
             for token in ("second", "third"):
@@ -82,7 +81,6 @@ async def test_a_busy_channel_misses_nothing_while_a_token_is_refused_and_then_a
     settings = {"password": lambda: token, "password_refresh": 0.1}
     async with member(site, settings=settings, name="prices", source=Channel("prices")) as listener:
         count = 2  # the shared connection and the channel's
-        await eventually(lambda: not any("outside" in task.get_name() for task in asyncio.all_tasks()))
         await listener.send("prices", *numbered(1000))
         await eventually(listener.source._is_full)
         await listener.send("prices", *numbered(1000, 1000))  # these lie before the answer to AUTH
