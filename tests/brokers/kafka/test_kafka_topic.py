@@ -103,7 +103,7 @@ def test_nothing_is_wrong_with_these() -> None:
 # ------------------------------------------------------------------ topics that do not exist
 
 
-async def test_a_topic_that_does_not_exist_is_refused_with_what_is_near(kafka: Kafka) -> None:
+async def test_a_topic_that_does_not_exist_is_refused(kafka: Kafka) -> None:
     name = await topic(kafka)
     wrong = name.replace("topic", "topik")
 
@@ -114,7 +114,7 @@ async def test_a_topic_that_does_not_exist_is_refused_with_what_is_near(kafka: K
         async with app_of(kafka, handle, create_topics=False).running():
             pytest.fail("it runs")
     text = str(raised.value)
-    assert f"topic {wrong!r} does not exist; near it: {name!r}" in text
+    assert f"topic {wrong!r} does not exist" in text
     assert f"topic '{wrong}.dead' does not exist" in text  # both at once
     assert "create_topics=true" in text
 

@@ -132,5 +132,5 @@ async def test_tls_before_the_greeting(services_directory):
 
 @pytest.mark.parametrize("scheme", ["ws", "wss"])
 def test_websocket_is_refused(scheme):
-    with pytest.raises(ConfigError, match="WebSocket is not supported"):
+    with pytest.raises(ConfigError, match="has no known scheme"):
         make_broker("broker", f"{scheme}://127.0.0.1:1")

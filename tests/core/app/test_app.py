@@ -319,7 +319,7 @@ async def test_publishing_to_a_broker_that_there_is_not() -> None:
         ({"priority": 0.5}, ValueError, "priority=0.5: a whole number"),
         ({"headers": {"a": 5}}, TypeError, "header 'a': a value is text or bytes, not int"),
         ({"headers": {"": "x"}}, TypeError, "a header's name is text and not empty"),
-        ({"kee": "x"}, TypeError, "a publish has no option 'kee'; did you mean 'key'?"),
+        ({"keys": "x"}, TypeError, "a publish has no option 'keys'; did you mean 'key'?"),
         ({"name": ""}, ValueError, "the name to publish to is text and not empty"),
         ({"payload": object()}, Rejected, "the payload cannot be encoded"),
         ({"payload": "\ud800"}, Rejected, "the payload cannot be encoded"),

@@ -29,11 +29,7 @@ def mistakes(app: App) -> str:
 @pytest.mark.parametrize(
     ("option", "said"),
     [
-        ("retries", "retries: there is no such option; here it is called 'attempts'"),
-        ("max_retries", "the first attempt counts too, so write attempts=4"),
-        ("timezone", 'for a time zone, write @cron(.., tz="Europe/Berlin")'),
-        ("concurrency", "concurrency: there is no such option; here it is called 'workers'"),
-        ("topic", 'topic: there is no such option; the queue is the first argument: @subscriber("orders")'),
+        ("max_retries", "max_retries: there is no such option; known are broker, "),
         ("atempts", "atempts: there is no such option; did you mean 'attempts'?"),
     ],
 )
@@ -46,22 +42,6 @@ def test_options_under_other_names(option: str, said: str) -> None:
     text = mistakes(App(ship))
     assert said in text
     assert f"test_first_steps.py:{ship.__code__.co_firstlineno}" in text, "where it is"
-
-
-@pytest.mark.parametrize(
-    ("file", "environ", "said"),
-    [
-        ("[subscribers.ship]\nmax_retries = 1", {}, "write attempts=2"),
-        ("", {"STREAMFW_SUBSCRIBERS__SHIP__MAX_RETRIES": "1"}, "write attempts=2"),
-        ("[subscribers.ship]\ntimezone = 'UTC'", {}, "write @cron(.., tz="),
-        ("timezone = 'UTC'", {}, "write @cron(.., tz="),
-        ("max_retries = 1", {}, "known are"),
-    ],
-)
-def test_settings_under_other_names(file: str, environ: dict[str, str], said: str, tmp_path: Path) -> None:
-    (tmp_path / "streamfw.toml").write_text(file)
-    _, (error,) = read(tmp_path / "streamfw.toml", environ)
-    assert said in str(error)
 
 
 def test_the_time_zone_of_a_broker_is_not_that_of_a_schedule() -> None:
@@ -103,11 +83,6 @@ def test_misspelt_variables(variable: str, said: str, tmp_path: Path, monkeypatc
     monkeypatch.chdir(tmp_path)
     _, errors = read(environ={variable: "memory://"})
     assert [str(error) for error in errors] == [said]
-
-
-def test_a_scheme_under_another_name() -> None:
-    with pytest.raises(ConfigError, match="did you mean 'amqp'"):
-        make_broker("brokers.default", "rabbitmq://localhost")
 
 
 async def test_an_app_with_one_broker() -> None:

@@ -117,7 +117,7 @@ async def test_name_and_payload_in_the_wrong_order() -> None:
     order: Any = {"card": "s3cr3t"}
     async with App(broker="memory://").running() as app:
         for call in (app.publish(order, "a"), app.publish_many(order, "a"), app.request(order, "a", str)):
-            with pytest.raises(ValueError, match="not dict: the queue comes first"):
+            with pytest.raises(ValueError, match=r"or a handler, not dict$"):
                 await call
 
 
@@ -133,7 +133,7 @@ async def test_fields_of_the_body_as_parameters(caplog: Log) -> None:
     assert "For fields of the body, declare them in one class" in text
     async with App(bill, broker="memory://").running() as app:
         await app.publish("orders", {"number": 1})
-        await eventually(lambda: "takes the whole body, not one of its fields" in caplog.text)
+        await eventually(lambda: "cannot be decoded: Expected `int`, got `object`" in caplog.text)
 
 
 @pytest.mark.parametrize(
@@ -233,10 +233,6 @@ def test_a_second_copy_of_the_app(tmp_path: Path) -> None:
     import handlers
     if __name__ == "__main__":
         app.run()
-        try:
-            asyncio.run(handlers.app.publish("a", 1))
-        except Exception as error:
-            print(error)
     """
     handlers = """
     from shop import app
@@ -244,7 +240,8 @@ def test_a_second_copy_of_the_app(tmp_path: Path) -> None:
     async def ship(order: int) -> None: ...
     """
     said = output_of(tmp_path, "-m", "shop", shop=shop, handlers=handlers)
-    assert "WARNING streamfw ship (handlers.py:10): added to another app" in said
-    assert said.count("start it with `streamfw run shop:app`") == 2
+    assert "WARNING streamfw ship (handlers.py:10) never runs" in said
+    assert "importing the main module again as 'shop'" in said
+    assert said.count("start the app with `streamfw run`") == 1
     mended = output_of(tmp_path, "-m", "streamfw.cli", "run", "shop:app")
     assert "WARNING" not in mended

@@ -202,31 +202,7 @@ async def a_tuple_of_errors() -> None:
 # -- Habits from another framework
 
 
-@reported(FASTSTREAM + "issues/1233", "a Message has no nack()", "raise Retry(", "test_reported_mistakes.py")
-async def settling_by_hand() -> None:
-    @subscriber("orders", attempts=1)
-    async def ship(message: Message) -> None:
-        await message.nack()
-
-    await fail(ship)
-
-
-@reported(FASTSTREAM + "issues/1233", "no_ack: there is no such option", "acknowledged when its handler returns")
-async def an_option_for_acknowledgements() -> None:
-    await start(shipping(no_ack=True))
-
-
-@reported(FASTSTREAM + "issues/1046", "retry: there is no such option", "'attempts' and 'backoff'")
-async def the_option_retry() -> None:
-    await start(shipping(retry=5))
-
-
-@reported(CELERY + "pull/10614", "time_limit: there is no such option; here it is called 'timeout'")
-async def the_option_time_limit() -> None:
-    await start(shipping(time_limit=30))
-
-
-@reported(CELERY + "issues/2460", "bind: there is no such option", "without `self`", "message: Message")
+@reported(CELERY + "issues/2460", "bind: there is no such option", "without `self`")
 async def a_bound_task() -> None:
     @subscriber("orders", bind=True)
     async def ship(self, order: Order) -> None: ...
@@ -248,16 +224,6 @@ async def several_arguments() -> None:
     async def add(x: int, y: int) -> None: ...
 
     await start(add)
-
-
-@reported(FASTSTREAM + "issues/1884", "no attribute 'on_startup'", "App(.., lifespan=..)")
-async def a_hook_for_the_start() -> None:
-    app_of().on_startup(print)
-
-
-@reported(FASTSTREAM + "issues/2079", "no attribute 'include_router'", "App(ship, billing)")
-async def include_router() -> None:
-    app_of().include_router(Router())
 
 
 @reported(FASTSTREAM + "issues/531", "parameter 'pages'", "by their types, not by keys", "yield pool, mailer")
@@ -296,49 +262,31 @@ async def a_plain_function_in_the_place_of_a_name() -> None:
     await publish(lambda order: None)
 
 
-@reported(CELERY + "issues/3054", "no option 'countdown'; here it is called 'delay'")
-async def the_option_countdown() -> None:
-    await publish(countdown=60)
-
-
-@reported(CELERY + "issues/2361", "delay=datetime", "moment.timestamp() - time.time()")
+@reported(CELERY + "issues/2361", "delay=datetime", "seconds from now")
 async def a_point_in_time_as_the_delay() -> None:
     await publish(delay=datetime.now(UTC))
 
 
-@reported(FASTSTREAM + "issues/2214", "header 'event_id'", "not UUID; write str(..) around it")
+@reported(FASTSTREAM + "issues/2214", "header 'event_id'", "not UUID")
 async def a_header_that_is_no_text() -> None:
     await publish(headers={"event_id": uuid.uuid4()})
 
 
-@reported(CELERY + "issues/2692", "message_id=b'a'", "write .decode() after the bytes")
+@reported(CELERY + "issues/2692", "message_id=b'a'", "text, a whole number")
 async def an_id_as_bytes() -> None:
     await publish(message_id=b"a")
 
 
-@reported(TASKIQ + "issues/441", "has no encoding", "its id or its plain fields")
+@reported(TASKIQ + "issues/441", "has no encoding")
 async def an_arbitrary_object() -> None:
     await publish(payload={"client": object()})
 
 
-@reported(CELERY + "issues/7743", "a coroutine has no encoding; await the call that returns the value")
+@reported(CELERY + "issues/7743", "a coroutine has no encoding")
 async def a_coroutine_as_the_payload() -> None:
     loading = asyncio.sleep(0)
     loading.close()
     await publish(payload=loading)
-
-
-@reported(FASTSTREAM + "issues/518", "goes to orders.dead", "for one message per element, use publish_many")
-async def a_list_meant_as_several_messages() -> None:
-    await fail(shipping(), [Order(1), Order(2)])
-
-
-@reported(FASTSTREAM + "issues/2289", "goes to orders.dead", "add batch=Batch(size) to the subscriber")
-async def a_list_parameter_without_a_batch() -> None:
-    @subscriber("orders")
-    async def ship(orders: list[Order]) -> None: ...
-
-    await fail(ship)
 
 
 # -- Waiting for an answer
@@ -384,7 +332,7 @@ async def a_result_that_cannot_be_encoded() -> None:
         await jobs.result(await app.publish("orders", Order(1)), int)
 
 
-@reported(CELERY + "issues/8020", "a UUID, or None; write .decode() after the bytes")
+@reported(CELERY + "issues/8020", "a UUID, or None")
 async def bytes_as_the_id_to_cancel() -> None:
     async with app_of(shipping()).running() as app:
         identity = await app.publish("orders", Order(1), delay=600)
@@ -416,11 +364,6 @@ async def periodic_work_with_an_argument() -> None:
     async def clean(days: int) -> None: ...
 
     await start(clean)
-
-
-@reported(TASKIQ + "issues/163", "schedule: there is no such option", "@cron(")
-async def the_option_schedule() -> None:
-    await start(shipping(schedule=[{"cron": "0 3 * * *"}]))
 
 
 @pytest.mark.parametrize(("thread", "mistake", "words"), CASES)

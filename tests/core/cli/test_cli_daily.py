@@ -154,19 +154,6 @@ def test_a_new_table_is_designed_without_the_app(monkeypatch):
     assert (code, "create table" in out) == (0, True)
 
 
-@pytest.mark.parametrize(
-    ("target", "advice"),
-    [
-        ("daily.py:bus", "as an import does: daily:bus"),
-        ("daily.py", "as an import does: daily:bus"),
-        ("dayly.py:bus", "did you mean 'daily'?"),
-    ],
-)
-def test_the_app_that_is_suggested_for_a_path_exists(target, advice):
-    Path("daily.py").write_text("from streamfw import App\nbus = App()")
-    assert run("check", target)[2].strip().endswith(advice)
-
-
 # ------------------------------------------------------------------ the version
 
 

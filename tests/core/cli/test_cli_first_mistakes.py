@@ -105,38 +105,8 @@ async def test_a_file_with_another_content_type_gets_no_warning(url, run, tmp_pa
     assert (answer.exit_code, "dead letter" in answer.stderr) == (0, False)
 
 
-@pytest.mark.filterwarnings("ignore:.*orders")
-@pytest.mark.parametrize("pattern", ["orders.+", "orders%"])
-async def test_status_does_not_offer_to_discard_what_a_pattern_was_meant_to_get(url, run, pattern):
-    @subscriber(pattern)
-    async def ship(order: int) -> None: ...
-
-    async with App(ship, name="default", broker=url).running() as app:
-        await app.publish("orders.created", 1)
-    shown = " ".join((await run("status")).stdout.split())
-    assert f"The subscriber of {pattern} does not get them" in shown
-    assert "purge" not in shown
-
-
 def billing():
     @subscriber("orders")
     async def bill(order: int) -> None: ...
 
     return App(bill, name="shop")
-
-
-@pytest.mark.parametrize(
-    ("name", "remedy"),
-    [("bill", "publish to 'orders'"), ("order", "did you mean 'orders'?"), ("orders", ""), ("receipts", "")],
-)
-async def test_a_wrong_name_is_published_to_with_a_warning(run, name, remedy):
-    answer = await run("publish", name, "1", "--app", f"{__name__}:billing")
-    assert answer.exit_code == 0, answer.output
-    assert ("does not subscribe" in answer.stderr) == bool(remedy)
-    assert remedy in answer.stderr
-
-
-async def test_the_command_of_another_framework(run):
-    answer = await run("worker", "shop:app")
-    assert answer.exit_code == 2
-    assert "streamfw run" in answer.stderr

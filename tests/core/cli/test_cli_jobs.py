@@ -78,7 +78,7 @@ def test_list(url, ids):
     assert [one["id"] for one in json.loads(listed("--before", cursor, "--json"))["jobs"]] == every[2:]
     assert f"{ids['set']}.1" in listed("--state", "dead") and ids["done"] not in listed("--state", "dead")
     assert listed("--name", "other", "--state", "done") == "There are no done jobs with the name 'other'.\n"
-    assert "Is dead meant?" in listed("--state", "ded")
+    assert "--state 'ded': the states are " in listed("--state", "ded")
     for option, words in (("--before", "is no cursor"), ("--name", "is no name of jobs")):
         assert words in listed(option, HOSTILE_TEXT)
     assert "is no cursor" in listed("--before", "1-00")

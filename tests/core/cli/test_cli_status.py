@@ -68,7 +68,7 @@ def test_status_shows_what_waits_and_for_whom(run: Run, shop: str) -> None:
     assert ["orders.dead", "1", "0", "0"] in rows
     assert ["ordres", "(no", "group)", "1"] in rows
     assert "No group reads ordres. 1 message waiting" in out
-    assert f"Is orders meant? `streamfw purge ordres --broker {redact(shop)}` deletes" in out
+    assert f"`streamfw purge ordres --broker {redact(shop)}` deletes" in out
     assert run("purge", "ordres", "--broker", shop, "--yes")[0] == 0
     assert "ordres" not in run("status", "--broker", shop)[1]
 
@@ -189,9 +189,11 @@ app = App(ship, name="shop", broker={shop!r})
     )
     code, out, _ = run("status", "--app", f"{name}:app", "--json")
     assert (code, [row["name"] for row in json.loads(out)]) == (0, ["orders", "orders.dead", "ordres"])
-    assert "Is orders meant?" in run("status", "--app", f"{name}:app")[1]
     run("publish", "invoices", "1", "--broker", shop)
-    assert "No group reads invoices" in run("status", "--app", f"{name}:app")[1]
+    out = run("status", "--app", f"{name}:app")[1]
+    assert "No group reads 2 other names. Messages wait at invoices, ordres." in out
+    assert "(no group)" not in out
+    assert "No group reads invoices" in run("status", "--broker", shop)[1]
 
 
 def test_a_database_with_two_names_shows_an_unread_name_once(run: Run, url: str, tmp_path: Path) -> None:
@@ -236,7 +238,7 @@ def test_peek_shows_messages_and_leaves_them(run: Run, shop: str) -> None:
 
 def test_peek_at_a_name_or_group_that_does_not_exist(run: Run, shop: str) -> None:
     code, _, error = run("peek", "order", "--broker", shop)
-    assert (code, error) == (1, "error: there is no queue 'order'; did you mean 'orders'?\n")
+    assert (code, error) == (1, "error: there is no queue 'order'\n")
     code, _, error = run("peek", "orders", "--broker", shop, "--group", "bank")
     assert (code, error) == (1, "error: no group 'bank' reads 'orders'; its groups are shop\n")
     code, _, error = run("peek", "orders.dead", "--broker", shop, "--group", "bank")

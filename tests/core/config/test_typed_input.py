@@ -63,7 +63,7 @@ def test_urls_of_sqlalchemy(driver, tmp_path):
         ("postgres://h/shop?sslmode=required", "require, verify-ca"),
         ("postgres://h/shop?ssl=true&sslmode=disable", "contradict"),
         ("postgres://h/shop?gssencmode=require", "gssencmode='require'"),
-        ("kafka+ssl://h", "did you mean 'kafka+tls'"),
+        ("kafka+ssl://h", "kafka+tls://"),
         pytest.param("kafka://" + "h" * 200_000, "the limit is 131,072", id="long"),
     ],
 )

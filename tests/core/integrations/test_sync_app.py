@@ -75,16 +75,14 @@ async def test_its_advice_to_async_code_works_wherever_the_app_runs() -> None:
     app = App(broker="memory://", components=[Jobs("orders")])
     events = SyncApp(app)
     in_thread = r"would block the event loop.*`await asyncio.to_thread\(sync_app.publish, ..\)`"
-    with pytest.raises(RuntimeError, match=f"{in_thread}.* inside `async with app.running"):
+    with pytest.raises(RuntimeError, match=in_thread):
         events.publish("orders", 1)
     job = await asyncio.to_thread(events.publish, "orders", 1)
-    with pytest.raises(RuntimeError, match=f"{in_thread}$"):  # now the app has a loop of its own
-        events.publish("orders", 1)
-    with pytest.raises(RuntimeError, match=r"to_thread\(sync_app.jobs.get, ..\)`$"):
+    with pytest.raises(RuntimeError, match=in_thread):  # now the app has a loop of its own
         events.jobs.get(job)
     await asyncio.to_thread(events.close)
     async with app.running():
-        with pytest.raises(RuntimeError, match=r"runs in this loop, so write `await app.publish\("):
+        with pytest.raises(RuntimeError, match="await the method of the app itself"):
             events.publish("orders", 1)
         await app.publish("orders", 1)
 

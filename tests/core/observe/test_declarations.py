@@ -249,7 +249,7 @@ SPELLERS = (
     *("contracts/store/sql.py", "unit_of_work/statement_code.py", "unit_of_work/connection_locks.py", "testing/"),
     # Advice on what to install, import or write.
     *("config/brokers.py", "config/command_urls.py", "cli/commands.py"),
-    *("engine/assembly/parameters/driver_types.py", "engine/assembly/checks/source_advice.py"),
+    "engine/assembly/parameters/driver_types.py",
     # URLs with a path, which is resolved before any back end is imported.
     "config/relative_paths.py",
     # The list of our own packages.

@@ -79,7 +79,10 @@ STORED = (("subclass", "StrEnum", "Enum"), ())
 URL = ((*TEXTS, "SecretStr", "Dsn"), ("Path",))
 PASSWORD = ((*TEXTS, "SecretStr"), ())
 FILE = OPTION
-ADVICE = "write |need[es]|takes|expected|should be|neither|as in |known are|did you mean|a name has|is one|is a prefix"
+ADVICE = (
+    "write |need[es]|takes|[Ee]xpected|is a URL or|is (not )?text|: text, |"
+    "should be|neither|as in |known are|did you mean|a name has|is one|is a prefix"
+)
 
 
 def handler():
@@ -311,7 +314,7 @@ async def test_a_value_means_its_text(parameter):
 
 
 @pytest.mark.parametrize("parameter", PARAMETERS)
-async def test_another_value_gets_advice(parameter):
+async def test_another_value_is_refused_with_the_type_that_is_needed(parameter):
     (_, refused), text, call = PARAMETERS[parameter]
     for form in refused:
         with pytest.raises((TypeError, ValueError, LookupError, StreamError, ExceptionGroup), match=ADVICE) as raised:
@@ -358,7 +361,7 @@ def test_a_header_name_that_encodes_itself_stays():
 @pytest.mark.parametrize("name", [lazystr("shop"), SecretStr("shop"), 1.5], ids=["lazy", "secret", "float"])
 def test_an_app_whose_name_is_not_text_is_refused(name):
     app = App(subscriber("orders", group="billing")(handler()), name=name, broker="sqlite:///shop.db")
-    with pytest.raises(ExceptionGroup, match="a default group needs text; write"):
+    with pytest.raises(ExceptionGroup, match="a default group needs text"):
         app.build()
 
 

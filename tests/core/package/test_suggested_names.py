@@ -22,11 +22,9 @@ from streamfw import App, Router
 from streamfw.cli.commands import make_program
 from streamfw.config.brokers import EXTRA_BY_PACKAGE, schemes
 from streamfw.config.reading import read
-from streamfw.engine.assembly.checks.declaration_checks import FOREIGN_OPTIONS
 from streamfw.engine.assembly.parameters.driver_types import _DRIVER_SCHEMES
 from streamfw.jobs import Jobs
 from streamfw.testing import TestApp
-from streamfw.vocabulary.declaration import SubscriberOptions
 
 pytestmark = pytest.mark.slow
 
@@ -137,8 +135,6 @@ def test_modules_and_what_is_imported_from_them():
 
 def test_the_classes_that_are_suggested_in_the_package_of_a_broker():
     packages = {scheme: entry_point.module for scheme, entry_point in schemes().items()}
-    for _, match in matches(r"\{(amqp|postgres|kafka|redis)\}\.(\w+)"):
-        resolve_name(f"{packages[match[1]]}:{match[2]}")
     for scheme in filter(None, _DRIVER_SCHEMES.values()):
         resolve_name(f"{packages[scheme]}:Transaction")
 
@@ -169,7 +165,3 @@ def test_classes_and_their_arguments():
         elif keywords and not any(keywords <= arguments_of(function) for function in functions[name]):
             wrong.append((place, f"{name}({match[2]})"))
     assert wrong == []
-
-
-def test_the_options_that_replace_those_of_other_frameworks():
-    assert set(" ".join(FOREIGN_OPTIONS.values()).split()) <= SubscriberOptions.__annotations__.keys()

@@ -1,12 +1,11 @@
 """The fields of Kafka and RabbitMQ in a test app, and `clear`."""
 
-import re
 from typing import Annotated
 
 import fastapi
 import pytest
 
-from streamfw import App, Attempt, DeliveryField, Headers, Message, Retry, Shared, subscriber
+from streamfw import App, Attempt, DeliveryField, Message, Retry, Shared, subscriber
 from streamfw.testing import SyncTestApp, TestApp
 from streamfw_kafka import Offset, Partition, Topic
 from streamfw_kafka.protocol.records import encode_key_and_headers
@@ -94,20 +93,9 @@ def test_clear_forgets_the_records_and_keeps_the_messages():
 
 
 @pytest.mark.parametrize("value", [b"\x00\xff\x80", b"text", bytearray(b"\xff"), memoryview(b"\xff")], ids=type)
-async def test_the_advice_for_a_binary_key_gives_kafka_the_same_bytes(value):
+async def test_the_manuals_form_of_a_binary_key_gives_kafka_the_same_bytes(value):
     async with TestApp(App()) as tb:
-        with pytest.raises(ValueError, match="key=") as caught:
+        with pytest.raises(ValueError, match="key="):
             await tb.publish("prices", 1, key=value)
-        await tb.publish("prices", 1, key=_followed(caught.value, value))
+        await tb.publish("prices", 1, key=bytes(value).decode("utf-8", "surrogateescape"))
         assert encode_key_and_headers(tb.published("prices")[0].message)[0] == value
-
-
-@pytest.mark.parametrize("value", [bytearray(b"\xff"), memoryview(b"\xff")], ids=type)
-def test_the_advice_for_a_binary_header_keeps_its_bytes(value):
-    with pytest.raises(TypeError) as caught:
-        Headers({"trace": value})
-    assert Headers({"trace": _followed(caught.value, value)}).raw("trace") == value
-
-
-def _followed(error: Exception, value: object) -> str:
-    return eval(re.search(r"write (bytes\(value\)\.decode\(.*?\))", str(error))[1], {"value": value})

@@ -24,16 +24,16 @@ PRICES = Broadcast("prices")
 class Server(ListenerGroups):
     """A connection with its hub. `removed` has the time of each removal, and whether it named a group."""
 
-    def __init__(self, subscribed=(), has_published=False, process_local=False, kind=None):
+    def __init__(self, has_subscribers=False, has_published=False, process_local=False, kind=None):
         self.sources = []
         self.faults = []
         self.opened_at = []
         self.removed = []
         self.failures = []
-        self.published = SimpleNamespace(has_published=has_published, namesakes=set())
+        self.published = SimpleNamespace(has_published=has_published)
         broker = SimpleNamespace(connection_type=kind or Server, process_local=process_local)
         path = SimpleNamespace(preparer=SimpleNamespace(broadcasts=self.published), codec=JsonCodec())
-        self.hub = BroadcastHub(broker, lambda: self, path, bool(subscribed), self.failures.append)
+        self.hub = BroadcastHub(broker, lambda: self, path, has_subscribers, self.failures.append)
 
     async def open_broadcast(self, subscription):
         self.opened_at.append(elapsed())
@@ -167,7 +167,7 @@ async def test_a_listener_that_waits_for_its_source_learns_of_the_end(server):
     [
         ({}, False, []),
         ({}, True, [(0, False), (60, False), (120, False), (130, True)]),
-        ({"subscribed": ["orders"]}, False, [(60, False), (120, False)]),
+        ({"has_subscribers": True}, False, [(60, False), (120, False)]),
         ({"has_published": True}, False, [(60, False), (120, False), (130, False)]),
         ({"has_published": True, "process_local": True}, True, [(0, False), (130, True)]),
         ({"has_published": True, "kind": object}, False, []),
@@ -244,10 +244,3 @@ async def test_a_handler_fetches_within_its_limits(server, order, lane, caplog):
         assert caplog.text.count("may have missed messages") == 1
     await handler.stop()
     assert not await handler.fetch(1, 1)
-
-
-async def test_a_plain_name_is_taken_for_a_mistake_only_without_a_subscriber():
-    server = Server(subscribed=["rates"])
-    async with server.listen(), server.listen(name=Broadcast("rates")):
-        await server.hub.close()
-    assert server.published.namesakes == {"prices"}

@@ -203,7 +203,7 @@ async def test_a_broker_without_broadcasts_says_so():
             await app.listen("prices", int).__aenter__()
 
 
-async def test_wrong_calls(caplog):
+async def test_wrong_calls():
     app = App(noting([]), broker="memory://")
     with pytest.raises(NotRunning):
         app.listen("prices", int)
@@ -218,8 +218,6 @@ async def test_wrong_calls(caplog):
         for option, wrong in (("key", 0.5), ("buffer", 0)):
             with pytest.raises(ValueError, match=f"{option}={wrong}"):
                 await app.listen("prices", int, **{option: wrong}).__aenter__()
-        await app.publish_many("prices", [1, 2])
-    assert caplog.text.count("publish to Broadcast('prices')") == 1
 
 
 async def test_a_listener_outlives_a_wrong_body_and_ends_with_the_app():

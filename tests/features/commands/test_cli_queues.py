@@ -10,7 +10,6 @@ from uuid import uuid4
 
 import pytest
 
-from streamfw import App, subscriber
 from tests.features.commands.cli_kit import Run, commands_on
 from tests.helpers import eventually
 from tests.services.rabbit import Rabbit
@@ -153,27 +152,6 @@ def test_the_mistakes_of_a_first_hour(
     code, out, error = run("check", f"{module}:app", "--broker", url)
     assert (code, error) == (0, "")
     assert len(out.splitlines()) < 40
-
-
-@pytest.mark.parametrize(("kind", "fixture"), [("postgres", "database"), ("redis", "own_redis")])
-def test_status_explains_a_wildcard(
-    kind: str, fixture: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    server = request.getfixturevalue(fixture)
-    url = (server.dsn if kind == "postgres" else server.url) + OPTIONS[kind]
-    run: Run = commands_on(url, tmp_path, monkeypatch, columns=300)
-
-    @subscriber("orders/+")
-    async def ship(order: int) -> None: ...
-
-    async def publish() -> None:
-        async with App(ship, name="default").running() as app:
-            await app.publish("orders/new", 1)
-
-    asyncio.run(publish())
-    out = run("status")[1]
-    assert "The subscriber of orders/+ does not get them" in out
-    assert "purge" not in out
 
 
 @pytest.mark.rabbit

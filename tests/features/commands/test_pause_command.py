@@ -127,9 +127,9 @@ async def test_a_mistake_pauses_nothing(shop, tmp_path):
         url = "--broker", app.broker().url
         for words, advice in (
             (("order", *APP), "'orders'"),
-            (("ship", *APP), "is a handler: give the queue that it subscribes to, orders"),
+            (("ship", *APP), "does not subscribe to 'ship'; known are orders"),
             (("orders", "--group", "other", *APP), "leave out --app"),
-            (("order", *url), "'orders'"),
+            (("order", *url), "no group is known to read 'order'"),
             (("orders", "--group", "other", *url), "its groups are shop"),
         ):
             code, said, error = await shop.run("pause", *words)

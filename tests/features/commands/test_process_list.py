@@ -21,7 +21,6 @@ from streamfw.cli import status as status_command
 from streamfw.contracts.store.processes import ProcessStore
 from streamfw.dashboard.process_watcher import ThisProcess
 from streamfw.engine.health import blocked_messages
-from streamfw.engine.runtime import fetcher, worker_demand
 from streamfw.errors import Blocked
 from tests.core.cli_rig import starting
 from tests.core.kept_broker import runner
@@ -356,34 +355,28 @@ async def test_a_queue_with_quick_handlers_is_working_and_has_a_consumer(url, mo
 
 @on_databases
 @pytest.mark.slow
-async def test_a_late_queue_whose_workers_wait_names_the_option(url, kind, monkeypatch):
-    monkeypatch.setattr(fetcher, "TICK_SECONDS", 0.02)
-    monkeypatch.setattr(worker_demand, "demanded_cpu_seconds", lambda: 0.0)
+async def test_a_late_queue_shows_the_workers_of_its_process(url, monkeypatch):
     monkeypatch.setattr(status_command, "finding_of", partial(findings.finding_of, late_seconds=0.0))
-    # A loaded machine can keep the workers from their handlers, or make one call slow.
-    monkeypatch.setattr(worker_demand, "_MIN_SATURATED_SHARE", 0.01)
+    may_end = asyncio.Event()
 
-    async def ship(order: int) -> None:
-        await asyncio.sleep(0.05)
+    def app_with(workers):
+        @subscriber("orders", workers=workers)
+        async def ship(order: int) -> None:
+            await may_end.wait()
 
-    async def bill(order: int) -> None:
-        await asyncio.sleep(0.05)
+        return App(ship, name="shop", broker=url)
 
-    handlers = subscriber("orders")(ship), subscriber("bills", transactional=True)(bill)
+    async def shows_workers(read):
+        return re.search(r"orders \(shop\) is behind.* It has workers=2\.", " ".join((await read()).split()))
 
-    def advised_queues(text):
-        return set(re.findall(r"(\w+) \(shop\) is behind[^()]*? with workers=1 ", " ".join(text.split())))
-
-    async def are_named(read):
-        return advised_queues(await read()) == ({"orders"} if kind == "sqlite" else {"orders", "bills"})
-
-    observer = App(*handlers, name="shop", broker=url)
-    async with App(*handlers, name="shop", broker=url).running() as app, visiting(observer, late=0.001) as visitor:
+    observer = app_with(workers=5)
+    async with app_with(workers=2).running() as app, visiting(observer, late=0.001) as visitor:
 
         async def overview():
             return text_of(await visitor.get("/"))
 
-        for name in ("orders", "bills"):
-            await app.publish_many(name, range(2000))
-        await eventually(partial(are_named, partial(status, observer)))
-        await eventually(partial(are_named, overview))
+        await app.publish_many("orders", range(20))
+        await eventually(partial(shows_workers, partial(status, observer)))
+        await eventually(partial(shows_workers, overview))
+        may_end.set()
+    assert json.loads(await status(observer, "--json"))[0]["workers"] == 5, "without a process, the app's code tells"

@@ -221,7 +221,9 @@ async def test_what_waits_at_the_names_of_an_app_that_has_never_run(tmp_path):
         for name in ("orders", "mails", "foreign"):
             await sender.publish(name, "tea")
     async with visiting(App(bill, name="shop", broker=url)) as visitor:
-        await visitor.sees("/", "2 problems", "No group reads orders", "No group reads mails")
+        await visitor.sees(
+            "/", "3 problems", "No group reads orders", "No group reads mails", "No group reads 1 other name"
+        )
 
 
 async def test_a_call_that_hangs_is_a_problem_although_nothing_waits():

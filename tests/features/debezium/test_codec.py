@@ -108,7 +108,7 @@ def test_spellings_of_a_column(name):
 @pytest.mark.parametrize(
     ("columns", "error"),
     [
-        ({"vv": "date"}, "'vv', which 'public.orders' lacks; did you mean 'v'"),
+        ({"vv": "date"}, "'vv', which 'public.orders' lacks; known are "),
         ({"ordrs.v": "date"}, "names table 'ordrs', and the event is from 'public.orders'"),
         ({"shop.orders.v": "date"}, "names table 'shop.orders'"),
         ({"orders.v": "date", "items.w": "date"}, "give each table its own codec"),

@@ -78,16 +78,6 @@ class Command(migrate.Command):
         self.stdout.write("of tenants")
         return super().handle(*args, **options)
 """
-HANDLERS = """
-from streamfw import App, subscriber
-
-
-@subscriber("orders", workers=5)
-def ship(order: int) -> None: ...
-
-
-app = App(ship, name="default", broker="django://")
-"""
 USES_TASKS = "import django_tasks\n"
 
 
@@ -133,42 +123,6 @@ def test_check_names_each_module_that_cannot_be_imported(project: Project) -> No
         assert f"(streamfw.W006) {name}.tasks cannot be imported, so no worker can start" in output
     assert "more.py, line 2" in output
     assert "streamfw.W006" in project.manage("migrate")
-
-
-@pytest.mark.long
-def test_check_compares_all_queues_with_the_pool(project: Project) -> None:
-    project.settings(f"""
-        {TASKS}
-        TASKS["default"] |= {{"QUEUES": ["default", "mail"], "OPTIONS": {{"workers": 3}}}}
-        DATABASES["pooled"] = {{"ENGINE": "django.db.backends.postgresql", "NAME": "never reached", "OPTIONS": {{}}}}
-    """)
-    project.script("""
-        from django.core import checks
-        from django.db import connections
-        from django.test import override_settings
-
-        def warned(pool, **streamfw):
-            connections.settings["pooled"]["OPTIONS"]["pool"] = pool
-            with override_settings(STREAMFW=streamfw):
-                return "".join(one.msg for one in checks.run_checks() if one.id == "streamfw.W003")
-
-        assert "up to 6 tasks and handlers in threads (tasks_default: 3, tasks_mail: 3)" in warned(True)
-        assert "['pooled'] has 5 connections" in warned({"min_size": 5})
-        assert "up to 7" in warned({"max_size": 6}, subscribers={"tasks_mail": {"workers": 4}})
-        assert not warned({"min_size": 2, "max_size": 6})
-        assert not warned(False)
-        assert not warned(True, threads=4)
-        assert not warned(True, only=["tasks_mail"])
-    """)
-
-
-@pytest.mark.long
-def test_handlers_in_threads_count_for_the_pool(project: Project) -> None:
-    project.settings('DATABASES["pooled"] = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": {"pool": True}}')
-    project.write({"shop/handlers.py": HANDLERS})
-    assert "up to 5 tasks and handlers in threads (ship: 5)" in project.manage("streamfw", "check", "shop.handlers:app")
-    project.settings('SILENCED_SYSTEM_CHECKS = ["streamfw.W003"]')
-    assert "in threads" not in project.manage("streamfw", "check", "shop.handlers:app")
 
 
 @pytest.mark.long

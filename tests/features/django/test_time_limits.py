@@ -249,25 +249,6 @@ def test_tests_get_no_child_and_a_wrong_place_is_refused(project: Project) -> No
     assert 'neither "thread" nor "process"' in project.manage("check", code=1)
 
 
-def has_ended(process: psutil.Process) -> bool:
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
-
-
-@pytest.mark.long
-def test_a_task_that_keeps_the_gil_is_named(project: Project) -> None:
-    prepared(project, "order.enqueue('before'), backtracks.enqueue()", backtracks={"timeout": 1})
-    with project.running("streamfw", "run") as worker:
-        wait_for(project, "keeps the GIL: shop.tasks.backtracks.")
-        (observer,) = psutil.Process(worker.pid).children()
-        worker.kill()
-        worker.wait()
-        eventually_blocking(lambda: has_ended(observer))
-    assert "run_in" in log(project)
-
-
 @pytest.mark.long
 def test_three_deploys_use_no_attempt(project: Project) -> None:
     ids = prepared(project, "long.enqueue(), long_in_child.enqueue()", workers=2, long_in_child=IN_CHILD)

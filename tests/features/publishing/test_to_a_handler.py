@@ -506,16 +506,6 @@ async def test_a_body_that_may_be_none_needs_no_payload():
         assert await app.request(optional, timeout=PATIENCE) is True
 
 
-@pytest.mark.parametrize("payload", [(), (1,), ("text",)])
-async def test_a_task_of_django_is_told_to_enqueue(payload):
-    class Task:
-        def enqueue(self): ...
-
-    async with App(broker="memory://").running() as app:
-        with pytest.raises(ValueError, match=r"a handler.*not Task: .*task\.enqueue\(\.\.\)"):
-            await app.publish(Task(), *payload)
-
-
 async def test_a_parameter_that_another_app_injects_is_not_taken_for_a_body():
     class FromContainer: ...
 

@@ -1,7 +1,6 @@
 """``streamfw check --connect`` changes nothing, and refuses what the start refuses."""
 
 import asyncio
-import re
 import sqlite3
 import sys
 from contextlib import asynccontextmanager, closing
@@ -97,7 +96,7 @@ class Shop:
             CliRunner().invoke, make_program("check"), words, catch_exceptions=False, env={"COLUMNS": "2000"}
         )
         assert (await self.state(), self.calls) == before
-        return result.exit_code, without_similar_names(result.stderr.replace(" --app checked_shop:app", ""))
+        return result.exit_code, result.stderr.replace(" --app checked_shop:app", "")
 
     async def postgres(self, statement):
         sql = await self.fixture("database").connect()
@@ -169,12 +168,7 @@ async def refusal_of_start(app):
     with pytest.raises(BrokerError) as refusal:
         async with app.running():
             pass
-    return without_similar_names(str(refusal.value).replace(" --app MODULE:APP", ""))
-
-
-def without_similar_names(text):
-    """Kafka's errors suggest topics, which other tests create and delete between two calls."""
-    return re.sub(r"; near it: '[^']*'(, '[^']*')*", "", text)
+    return str(refusal.value).replace(" --app MODULE:APP", "")
 
 
 @pytest.mark.sampled

@@ -86,14 +86,6 @@ async def test_answers_are_good_for_a_moment(kafka: Kafka, topics: Cluster, topi
     await eventually(there)
 
 
-async def test_what_is_near(kafka: Kafka, topics: Cluster) -> None:
-    name = await kafka.create_topic(new_name("QUITTANCES"))  # far from the names of all other tests
-    assert await topics.suggest_topics(name.replace("TT", "T")) == f"; near it: {name!r}"
-    assert await topics.suggest_topics("Zz") == ""
-    async with desk(f"kafka://127.0.0.1:{free_port()}") as away:
-        assert await away.cluster.suggest_topics("orders") == ""
-
-
 async def test_all_that_are_missing_are_named_in_one_error(topics: Cluster, topic: str) -> None:
     await topics.ensure_topics([topic], "orders")
     await topics.ensure_topics([], "orders")

@@ -114,7 +114,7 @@ async def test_a_topic_that_is_not_there_and_one_that_is_empty(kafka: Kafka) -> 
     async with connected(kafka) as on:
         letters = await on.dead_letters(f"{name}.dead")
         assert (await letters.list(), await letters.purge(), await letters.requeue()) == ([], 0, 0)
-        with pytest.raises(BrokerRefused, match=f"'{name}.daed' does not exist; near it: '{name}.dead'"):
+        with pytest.raises(BrokerRefused, match=f"'{name}.daed' does not exist"):
             await (await on.dead_letters(f"{name}.daed")).list()
 
 

@@ -192,7 +192,7 @@ async def test_seek_in_a_topic_that_is_not_there(kafka: Kafka, run: Run) -> None
         run, "kafka", "seek", "--group", "g", "--topic", name + "s", "--to", "latest", "--new"
     )
     assert code == 1
-    assert f"topic '{name}s' does not exist; near it: '{name}'" in error
+    assert f"topic '{name}s' does not exist" in error
 
 
 async def test_seek_of_a_group_that_is_not_there(kafka: Kafka, run: Run) -> None:
@@ -203,12 +203,12 @@ async def test_seek_of_a_group_that_is_not_there(kafka: Kafka, run: Run) -> None
     assert (code, out) == (1, "") and f"there is no group '{group}'" in error and "(--new)" in error
     assert (await asyncio.to_thread(run, *command, group, "--new"))[0] == 0
     code, out, error = await asyncio.to_thread(run, *command, group[:-1])
-    assert (code, out) == (1, "") and f"'{group}'" in error.partition("near it: ")[2]
+    assert (code, out) == (1, "") and f"there is no group '{group[:-1]}'" in error
     assert await committed(kafka, name, group[:-1]) == {}
     assert (await asyncio.to_thread(run, *command, group))[0] == 0
     code, _, error = await asyncio.to_thread(run, "kafka", "status", "--group", group[:-1])
     assert code == 1
-    assert error.startswith(f"error: no such group: '{group[:-1]}'; near it: ") and f"'{group}'" in error
+    assert error == f"error: no such group: '{group[:-1]}'\n"
 
 
 # ------------------------------------------------------------------ forget
@@ -245,7 +245,7 @@ async def test_forget_one_topic_of_a_group(kafka: Kafka, run: Run) -> None:
             assert (await asyncio.to_thread(run, *command))[0] == 0
         command = ["kafka", "forget", "--group", group, "--yes", "--topic"]
         code, _, error = await asyncio.to_thread(run, *command, name + "s")
-        assert code == 1 and f"has read nothing of '{name}s'; did you mean '{name}'?" in error
+        assert code == 1 and f"has read nothing of '{name}s'" in error
         code, out, _ = await asyncio.to_thread(run, *command, name)
         assert code == 0 and other not in out and out.endswith("it had not done 4 messages.\n")
         assert {tp.topic for tp in await asked.cluster.committed_offsets(group)} == {other}
@@ -303,7 +303,7 @@ async def test_dead_letters_by_the_command_line(kafka: Kafka, run: Run) -> None:
         assert await dlq("purge", dead, "--all", "--yes") == "1 deleted.\n"
         assert await dlq("list", dead) == f"{dead} is empty.\n"
     code, _, error = await asyncio.to_thread(run, "dlq", "list", name + ".dea")
-    assert code == 1 and f"topic '{name}.dea' does not exist; near it: '{dead}'" in error
+    assert code == 1 and f"topic '{name}.dea' does not exist" in error
 
 
 async def test_dead_letters_of_groups_that_share_a_topic(kafka: Kafka, run: Run) -> None:

@@ -385,12 +385,12 @@ async def test_a_name_that_no_topic_can_have_is_rejected(it: Desk, topic: str, n
     assert "a name is 1 to 249 letters, digits, '.', '_' and '-'" in str(answers[0])
 
 
-async def test_a_topic_that_does_not_exist_is_unroutable_with_those_near(kafka: Kafka, it: Desk) -> None:
+async def test_a_topic_that_does_not_exist_is_unroutable(kafka: Kafka, it: Desk) -> None:
     topic = await kafka.create_topic(new_name("orders"))
     wrong = topic.replace("orders", "ordrs")
     answers = await it.send(outgoing(wrong, b"1"), outgoing(topic, b"2"))
     assert kinds(answers) == [Unroutable, None]
-    assert f"topic {wrong!r} does not exist; near it: {topic!r}" in str(answers[0])
+    assert f"topic {wrong!r} does not exist" in str(answers[0])
     assert "create it, or set create_topics=true" in str(answers[0])
     assert wrong not in await it.cluster.topic_names(fresh=True)
     await kafka.create_topic(wrong)

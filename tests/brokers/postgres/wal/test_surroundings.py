@@ -221,7 +221,7 @@ async def test_a_table_of_another_owner(server, sql):
 async def test_names_of_tables(server, sql):
     await sql.execute('create view recent as select 1; create table "Order.Items" (id int primary key)')
     await Follower(server, "recent").refused("is a view")
-    await Follower(server, "Orders").refused("did you mean 'orders'")
+    await Follower(server, "Orders").refused("there is no table 'Orders'")
     follower = Follower(server, 'public."Order.Items"')
     await follower.run(sql, 'insert into "Order.Items" values (1)')
     assert follower.ids == [1]

@@ -38,13 +38,6 @@ def test_a_signal_drains(start: Start, number: signal.Signals) -> None:
     assert running.noted("done") == running.noted("ended") == {running.process.pid}
 
 
-def test_an_import_that_runs_the_app_is_named(start, tmp_path):
-    (tmp_path / "unguarded.py").write_text("from service import app\napp.run()\n")
-    running = start("unguarded:app", BODY="for ever")
-    running.until_said("importing 'unguarded' calls app.run()")
-    running.until_noted("began")
-
-
 def test_a_second_signal_ends_at_once(start: Start) -> None:
     running = start("service:app", BODY="for ever")
     running.until_noted("began")

@@ -70,11 +70,6 @@ def test_refusals(options, words):
     ("options", "words"),
     [
         ({}, None),
-        ({"attempts": None, "on_error": {ValueError: DeadLetter}}, None),
-        ({"attempts": None, "max_age": 60}, None),
-        ({"attempts": None}, "set attempts="),
-        ({"on_error": {Exception: Drop}}, "narrow that rule"),
-        ({"on_error": {Exception: Retry(counted=False)}}, "narrow that rule"),
         ({"broker": "amqp://127.0.0.1:1"}, "no inbox can remember"),
     ],
 )

@@ -90,15 +90,6 @@ async def test_enforced_constraints_get_no_warning(handler, payload):
     tb.assert_dead_lettered(handler, times=1, reason="greater than 0")
 
 
-@pytest.mark.parametrize(
-    ("option", "remedy"),
-    [("auto_offset_reset", 'start="latest"'), ("filter", "Switch"), ("durable", "NatsConsumer"), ("parser", "'codec'")],
-)
-def test_an_option_with_another_place(option, remedy):
-    with pytest.raises(ExceptionGroup, match=remedy):
-        app_of(**{option: "any"}).build()
-
-
 def test_two_sources_in_one_decorator():
     for mark in (subscriber, Router().subscriber, App().subscriber):
         with pytest.raises(TypeError, match="one @subscriber per queue"):

@@ -273,10 +273,10 @@ async def test_a_constraint_beside_a_header_is_enforced() -> None:
             await called(handle, delivery(headers=headers))
 
 
-async def test_text_that_is_not_json_gets_an_error_that_shows_what_is() -> None:
+async def test_text_that_is_not_json_cannot_be_decoded() -> None:
     async def handle(text: str) -> str:
         return text
 
     assert await called(handle, delivery(b'"tea"')) == "tea"
-    with pytest.raises(DecodeError, match='text in JSON has quotes, "like this"; a parameter annotated as bytes'):
+    with pytest.raises(DecodeError, match="the body cannot be decoded"):
         await called(handle, delivery(b"tea"))

@@ -130,8 +130,8 @@ def test_a_routers_prefix_may_be_named() -> None:
 
 
 @pytest.mark.parametrize(("url", "proposal"), [("postgre://x", "postgres"), ("mem://x", "memory")])
-def test_a_misspelt_scheme_is_proposed(url: str, proposal: str) -> None:
-    with pytest.raises(ExceptionGroup, match=f"did you mean '{proposal}"):
+def test_a_misspelt_scheme_gets_the_installed_ones(url: str, proposal: str) -> None:
+    with pytest.raises(ExceptionGroup, match=f"installed brokers: .*{proposal}://"):
         App(brokers={"default": url}).build()
 
 

@@ -6,7 +6,6 @@ import pytest
 from pydantic import PostgresDsn
 
 from streamfw import App, Publisher, subscriber
-from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs
 from streamfw.memory import MemoryBroker
 from tests.core.app.test_first_steps import mistakes
@@ -17,22 +16,20 @@ async def ship(order: int): ...
 
 
 @pytest.mark.parametrize(
-    ("given", "remedy"),
+    "given",
     [
-        ("shop", "write App(.., name='shop')"),
-        ("postgres://me:secret@localhost/db", "write App(.., broker=..)"),
-        ("host=db password=secret", "write App(.., broker=..)"),
-        (PostgresDsn("postgresql://me:secret@localhost/db"), "write App(.., broker=..)"),
-        (MemoryBroker(), "write App(.., broker=..)"),
-        (Jobs("orders"), "write App(.., components=[..])"),
-        (Inbox(), "write App(.., middleware=[..])"),
-        (Publisher("receipts"), "write App(.., publishers=[..])"),
-        (json, "json is a module: give its handlers"),
+        "postgres://me:secret@localhost/db",
+        "host=db password=secret",
+        PostgresDsn("postgresql://me:secret@localhost/db"),
+        MemoryBroker(),
+        Jobs("orders"),
+        Publisher("receipts"),
+        json,
     ],
 )
-def test_a_positional_argument_of_the_app(given, remedy):
+def test_a_positional_argument_of_the_app(given):
     text = mistakes(App(given, ship))
-    assert remedy in text
+    assert f"not {type(given).__name__}: App takes all else by keyword" in text
     assert "secret" not in text
 
 

@@ -7,27 +7,27 @@ from faststream.redis import PubSub, StreamSub
 from streamfw import App, Publisher, Reject, subscriber
 from streamfw.testing import TestApp
 from streamfw_rabbit import RabbitQueue
+from tests.core.app.test_first_steps import mistakes
+from tests.core.engine.assembly.test_wildcards import app_of
 
 
 @pytest.mark.parametrize(
-    ("source", "url", "advice"),
+    ("source", "url"),
     [
-        (theirs.RabbitQueue("orders"), "amqp://127.0.0.1:1", "use streamfw_rabbit.RabbitQueue"),
-        (theirs.RabbitQueue("orders"), "memory://", "use streamfw_rabbit.RabbitQueue"),
-        (theirs.RabbitExchange("orders"), "amqp://127.0.0.1:1", "exchange=streamfw_rabbit.Exchange"),
-        (RabbitQueue("a", exchange=theirs.RabbitExchange("b")), "amqp://127.0.0.1:1", "use streamfw_rabbit.Exchange"),
-        (PubSub("orders"), "redis://127.0.0.1:1", "use streamfw_redis.Channel"),
-        (StreamSub("orders"), "redis://127.0.0.1:1", "give its name as text"),
+        (theirs.RabbitQueue("orders"), "amqp://127.0.0.1:1"),
+        (theirs.RabbitQueue("orders"), "memory://"),
+        (theirs.RabbitExchange("orders"), "amqp://127.0.0.1:1"),
+        (PubSub("orders"), "redis://127.0.0.1:1"),
+        (StreamSub("orders"), "redis://127.0.0.1:1"),
     ],
 )
-def test_a_foreign_class_is_named_with_its_package(source, url, advice):
-    async def ship(number: int) -> None: ...
+def test_a_foreign_class_is_refused(source, url):
+    assert "is not a source of" in mistakes(app_of(source, url))
 
-    with pytest.raises(ExceptionGroup) as refused:
-        App(subscriber(source)(ship), name="default", broker=url).build()
-    (error,) = refused.value.exceptions
-    assert "is the class of faststream" in str(error)
-    assert advice in str(error)
+
+def test_a_foreign_exchange_is_refused():
+    source = RabbitQueue("a", exchange=theirs.RabbitExchange("b"))
+    assert "use streamfw_rabbit.Exchange" in mistakes(app_of(source, "amqp://127.0.0.1:1"))
 
 
 @pytest.mark.parametrize("dead_letter", ["failed", None])

@@ -385,20 +385,13 @@ def in_a_router(method):
     return router
 
 
-@pytest.mark.parametrize(
-    ("marked", "advice"),
-    [
-        (as_a_case, '.case("paid")(Shop().ship)'),
-        (in_a_router, '.subscriber("orders")(Shop().ship)'),
-        (lambda method: switch(otherwise=method), "otherwise=Shop().ship"),
-    ],
-)
-async def test_the_advice_for_a_method_works(marked, advice):
+@pytest.mark.parametrize("marked", [as_a_case, in_a_router, lambda method: switch(otherwise=method)])
+async def test_the_advice_for_a_method_works(marked):
     class Shop:
         async def ship(self, item: str) -> None:
             self.shipped = item
 
-    assert advice in str(mistake_of(App(marked(Shop.ship))))
+    assert "such as Shop().ship" in str(mistake_of(App(marked(Shop.ship))))
     shop = Shop()
     async with TestApp(App(marked(shop.ship))) as tb:
         await tb.publish("orders", "tea")

@@ -5,7 +5,6 @@ import pytest
 from streamfw import App, cron, subscriber
 from streamfw.broker import Broker
 from streamfw.memory import MemoryBroker
-from streamfw.util.wildcards import would_match
 from streamfw_rabbit import Exchange, RabbitQueue
 from streamfw_redis import Channel
 from tests.core.app.test_first_steps import mistakes
@@ -26,27 +25,9 @@ def is_reported(source, broker="memory://"):
 
 def test_the_spellings():
     patterns = ["orders.*", "*", "orders.#", "orders/+/new", "orders.>", "orders%", "logs.{level}", "^orders", r"a\d"]
+    patterns += ["*.new", "+.new"]
     assert [name for name in [*patterns, "a[0-9]", "a.(b|c)"] if not is_reported(name)] == []
     assert [name for name in ("orders.new", "c#", "c++", "{eu}:orders", "a->b", "orders[1]") if is_reported(name)] == []
-
-
-def test_which_names_a_pattern_was_meant_to_get():
-    patterns = [
-        "orders.*",
-        "*.new",
-        "orders.#",
-        "+.new",
-        "orders.>",
-        "orders%",
-        "orders.{kind}",
-        "^orders",
-        r"orders\.\w+",
-    ]
-    for pattern in [*patterns, "orders.[a-z]+", "orders.(new|old)"]:
-        assert is_reported(pattern)
-        assert would_match(pattern, "orders.new") and not would_match(pattern, "returns.old"), pattern
-    assert would_match("orders/+/+", "orders/eu/new")
-    assert not would_match("c#", "cobol") and not would_match("^(orders", "orders")
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
-"""Which failures show that every message fails in this process, and how processes are compared."""
+"""Which failures show that every message fails in this process, and how such a process is listed."""
 
 import asyncio
+import os
 from contextlib import asynccontextmanager
 
 import pytest
@@ -120,26 +121,18 @@ async def test_a_short_streak_is_not_reported(monkeypatch):
         assert not state(app).fails_all
 
 
-async def test_a_process_is_named_only_beside_one_that_succeeds_meanwhile(monkeypatch, capsys):
+async def test_each_process_that_fails_every_message_is_listed(capsys):
     async with shop() as ill, shop() as well:
-        processes, readings = ProcessWatcher([], 1.0), []
-
-        async def named():
-            readings.append({"a:1": await ThisProcess(ill).reports(), "b:1": await ThisProcess(well).reports()})
-            processes.rates.add(len(readings), readings[-1])
-            return [one for one in problems_of([], processes, 60, 0) if "fails every message" in one.title]
-
-        assert not await named()
-        await send(well, 1)  # It may have come before an outage of all.
-        await send(ill, *[-1] * 5)
-        assert not await named()
-        assert not await named()
         await send(well, 1)
-        (problem,) = await named()
-        assert problem.title.endswith("(a:1)")
-        assert "It succeeds in 1 of 1 other replica." in problem.reason
-        await send(well, *[-1] * 5)
-        assert not await named()
+        await send(ill, *[-1] * 5)
+        await eventually(lambda: state(ill).fails_all)
+        reports = {"a:1": await ThisProcess(ill).reports(), "b:1": await ThisProcess(well).reports()}
 
-    status._show_unhealthy_processes(merge_reports(readings[2], ()), [], lambda: merge_reports(readings[3], ()))
-    assert "fails every message in process" in capsys.readouterr().out
+    processes = ProcessWatcher([], 1.0)
+    processes.reports = reports
+    (problem,) = problems_of([], processes, 60, 0)
+    assert problem.title.endswith(f"fails every message in process {os.getpid()} (a:1)")
+    assert WORDS in problem.reason and not problem.grave
+
+    status._show_unhealthy_processes(merge_reports(reports, ()), [])
+    assert capsys.readouterr().out == f"{problem.title}. {problem.reason}\n"

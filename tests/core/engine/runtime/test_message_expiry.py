@@ -202,8 +202,8 @@ async def test_a_wrong_expires_is_refused(expires):
 @pytest.mark.parametrize(
     ("source", "options", "words"),
     [
-        ("jobs", {"max_age": 0}, "max_age: 0 is not a number of seconds"),
-        ("jobs", {"expires": 5}, "here it is called 'max_age'"),
+        ("jobs", {"max_age": 0}, "max_age: 0: a number of seconds"),
+        ("jobs", {"expires": 5}, "expires: there is no such option"),
         ("jobs", {"expired": "dead"}, "neither the class Drop nor"),
         ("jobs", {"expired": DeadLetter, "dead_letter": None}, "discards dead letters"),
         (QueueTable("job", id="id", leased_until="until"), {"max_age": 5}, "max_age= needs .*created"),
