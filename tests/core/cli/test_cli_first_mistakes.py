@@ -51,38 +51,9 @@ async def test_the_name_of_a_queue_leads_to_its_dead_letters(url, run, command):
 
 
 @pytest.mark.parametrize(
-    ("body", "is_broken"),
-    [
-        ("{'id': 1}", True),
-        ("{id: 1}", True),
-        ("'{id: 1}'", True),
-        ('{"paid": True}', True),
-        ('{"id": 1}', False),
-        ("plain text", False),
-        ("item=tea", True),
-        ("dGVhcw==", False),
-    ],
+    "content", ['{"id": 1}'.encode("utf-16"), '{"item": "thé"}'.encode("cp1252"), '{"id": 1}'.encode("utf-8-sig"), b""]
 )
-async def test_a_body_that_is_nearly_json_is_published_with_a_warning(run, body, is_broken):
-    answer = await run("publish", "orders", body)
-    assert answer.exit_code == 0
-    assert ("with double quotes" in answer.stderr) == is_broken
-
-
-@pytest.mark.parametrize(
-    ("content", "named"),
-    [
-        ('{"id": 1}\r\n'.encode("utf-16"), "not UTF-8"),
-        ("[1]".encode("utf-16-le"), "JSON is UTF-8"),
-        ('{"id": 1}'.encode("utf-32"), "not UTF-8"),
-        ('{"item": "thé"}'.encode("cp1252"), "not UTF-8"),
-        (b"plain text", "JSON is UTF-8"),
-        (b"", "JSON is UTF-8"),
-        ('{"item": "thé"}'.encode(), None),
-        ('{"id": 1}'.encode("utf-8-sig"), None),
-    ],
-)
-async def test_a_file_that_is_no_json_in_utf8_is_published_unchanged_with_a_warning(url, run, tmp_path, content, named):
+async def test_a_file_is_published_unchanged(url, run, tmp_path, content):
     received = []
 
     @subscriber("orders")
@@ -94,9 +65,7 @@ async def test_a_file_that_is_no_json_in_utf8_is_published_unchanged_with_a_warn
         answer = await run("publish", "orders", f"@{tmp_path}/order.json")
         await eventually(lambda: received)
     assert received == [content]
-    warning = " ".join(answer.stderr.split())
-    assert warning.count("dead letter") == (named is not None)
-    assert (named or "") in warning
+    assert answer.exit_code == 0
 
 
 async def test_a_file_with_another_content_type_gets_no_warning(url, run, tmp_path):

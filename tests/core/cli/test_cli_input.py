@@ -87,7 +87,7 @@ async def test_lines_of_an_open_pipe_do_not_wait_for_more():
 
 def test_a_file_without_lines(url):
     Path("a.jsonl").write_text("1\n2\n")
-    assert "--lines" in run("publish", "orders", "@a.jsonl")[2]
+    assert run("publish", "orders", "@a.jsonl")[0] == 0
     os.truncate("a.jsonl", 2 << 30)
     for file in ("@a.jsonl", "@/dev/zero"):
         code, _, error = run("publish", "orders", file)

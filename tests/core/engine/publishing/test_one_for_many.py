@@ -52,7 +52,11 @@ async def test_it_is_refused_and_nothing_is_published(way):
     }[way]
     call = f"{'publish_all' if 'Jobs' in way else 'publish_many'} to 'orders'"
     async with TestApp(app) as tb:
-        for given, remedy in ((Order(1), r"write \[payload\]"), (None, "call publish"), (stream(), "collect them")):
+        for given, remedy in (
+            (Order(1), r"write \[payload\]"),
+            (None, "call publish"),
+            (stream(), "one message"),
+        ):
             with pytest.raises(TypeError, match=f"{call} takes a list .*{remedy}"):
                 await publish(given)
         for given in ((1,), {1}, range(1), {"a": 1}.keys(), iter([1]), Models([1])):
