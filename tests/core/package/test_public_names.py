@@ -1,5 +1,6 @@
 """The list of public names agrees with the code and the manual. `tests/releases` compares it with the releases."""
 
+import inspect
 import re
 import sys
 from types import ModuleType
@@ -33,6 +34,21 @@ def test_no_name_has_two_lines() -> None:
 @pytest.mark.slow
 def test_each_listed_name_can_be_imported() -> None:
     assert [path for path in sorted(LISTED) if value_of(path) is MISSING] == []
+
+
+@pytest.mark.slow
+def test_the_signatures_of_public_functions_can_be_read() -> None:
+    """FastAPI and many decorators call `inspect.signature`, which raises for a name under ``TYPE_CHECKING``."""
+    unreadable = set()
+    for path in LISTED:
+        value = value_of(path)
+        members = [member for name, member in inspect.getmembers_static(value) if name == "__init__" or name[0] != "_"]
+        for function in filter(inspect.isfunction, members if isinstance(value, type) else [value]):
+            try:
+                inspect.signature(function)
+            except NameError:
+                unreadable.add(function.__qualname__)
+    assert unreadable == {"register", "RabbitBroker.aio_pika"}  # these name libraries that are imported only when used
 
 
 def test_a_module_with_a_public_name_exports_its_listed_names_and_no_others() -> None:
