@@ -172,7 +172,7 @@ def test_a_name_that_does_not_exist(run: Run, url: str, verb: list[str]) -> None
     put(url, letter(0))
     code, out, error = run("dlq", *verb, "ordres.dead", "--broker", url)
     assert (code, out) == (1, "")
-    assert error == "error: there is no queue 'ordres.dead'; did you mean 'orders.dead'?\n"
+    assert error == "error: there is no queue 'ordres.dead'\n"
 
 
 def test_list(run: Run, url: str) -> None:
@@ -199,8 +199,8 @@ def test_show(run: Run, url: str) -> None:
     shown = out[out.index("{") :]
     assert json.loads(shown) == {"b": [1, "é"]}
     assert shown.count("\n") > 4
-    assert "header tenant   a" in out
-    assert "header odd      b'\\xff'" in out
+    assert "header tenant  a" in out
+    assert "header odd     b'\\xff'" in out
     assert "ValueError: no such item" in out
     code, out, _ = run("dlq", "show", "orders.dead", "--broker", url, "--id", "2", "--id", "1")
     assert code == 0
