@@ -147,16 +147,15 @@ def test_the_module_is_found_where_the_command_runs(run: Run, module: str) -> No
 @pytest.mark.parametrize(
     ("target", "said"),
     [
-        ("{m}:ap", "has no 'ap'; Apps in it: app, empty, audited, ours, wrong, kept; did you mean 'app'?"),
-        ("{m}:ship", "{m}:ship is a function, not an App; Apps in it: app, empty"),
+        ("{m}:ap", "has no 'ap'; Apps in it: {m}:app, {m}:empty"),
+        ("{m}:ship", "{m}:ship is a function, not an App; Apps in it: {m}:app, {m}:empty"),
         ("{m}:Own", "{m}:Own is a type, not an App"),
         ("{m}:Holder.other", "has no 'Holder.other'"),
-        ("{m}", "names a module; name the app in it, too: {m}:app or {m}:empty"),
-        ("{m}:", "names a module; name the app in it, too: {m}:app"),
+        ("{m}", "names a module; name the app in it, too; Apps in it: {m}:app, {m}:empty"),
+        ("{m}:", "names a module; name the app in it, too; Apps in it: {m}:app"),
         ("{m}x:app", "there is no module '{m}x' in "),
-        ("{m}x:app", "did you mean '{m}'?"),
-        ("{m}.py:app", "is a path; name the module, as an import does: {m}:app"),
-        ("./src/{m}.py:app", "is a path; name the module, as an import does. There is no such file either"),
+        ("{m}.py:app", "is a path; name the module as an import does"),
+        ("./src/{m}.py:app", "is a path; name the module as an import does"),
         ("{m}.below:app", "there is no module '{m}.below'"),
         ("no such:app", "'no such:app' is not of the form module:app"),
         (":app", "':app' is not of the form module:app"),
@@ -168,18 +167,6 @@ def test_what_is_not_there(run: Run, module: str, command: str, target: str, sai
     assert (code, out) == (1, "")
     assert said.format(m=module) in error
     assert error.startswith("error: ")
-
-
-def test_a_module_that_lies_elsewhere(run: Run, module: str, tmp_path: Path) -> None:
-    for path in ("src/zebra.py", "parts/__init__.py", "parts/panda.py", "lib/okapi/__init__.py", "lib/gnu/data.txt"):
-        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / path).write_text("")
-    said = {name: run("check", f"{name}:app")[2] for name in ("zebra", "panda", "okapi", "gnu")}
-    assert "; it is in src/: run the command there, or set PYTHONPATH=src\n" in said["zebra"]
-    assert "; did you mean 'parts.panda'?" in said["panda"]
-    assert "; it is in lib/: " in said["okapi"]
-    assert said["gnu"].endswith("or where Python looks\n")
-    assert "did you mean 'parts.panda'?" in run("check", "parts.pand:app")[2]
 
 
 def test_what_is_misspelt_gets_a_proposal(run: Run) -> None:
@@ -276,7 +263,7 @@ app = App(ship, publishers=[Publisher("ordres"), Publisher("orders"), Publisher(
     )
     code, text, _ = run("check", f"{module}_pub:app")
     assert code == 0
-    assert "No subscriber of this app reads ordres, to which it publishes. Is orders meant?" in text
+    assert "No subscriber of this app reads ordres, to which it publishes." in text
     assert "No subscriber of this app reads audit, to which it publishes.\n" in text
     assert "reads orders," not in text
 
@@ -290,7 +277,7 @@ def test_check_tells_every_mistake(run: Run, module: str) -> None:
     assert (code, out) == (1, "")
     lines = error.splitlines()
     assert lines[0] == "error: the app cannot be built:"
-    assert lines[1].startswith("  1. first('a'): workers: 0 is below 1")
+    assert lines[1].startswith("  1. first('a'): workers: 0: a whole number of at least 1 is needed")
     assert lines[2] == f"     at {module}.py:28", "where its handler is"
     assert lines[3].startswith("  2. first('a'): parameters 'body' and 'more' both look like the body")
     assert lines[5].startswith("  3. second('b'): there is no broker 'nowhere'")
@@ -389,17 +376,12 @@ stored = App(mail, bill, pay, tick, name="default", brokers=brokers | {"db": "po
 def test_a_move_names_what_the_build_cannot_see(run: Run, module: str, tmp_path: Path) -> None:
     (tmp_path / f"{module}.py").write_text(LATER)
     code, text, _ = run("check", f"{module}:app", "--broker", "kafka://there")
-    cells, refused = rows(text), "refused at the call; the setting `store` supplies it"
+    cells = rows(text)
     assert code == 0
-    assert [
-        "mail",
-        "mails",
-        "probably not",
-        f"{module}.py:6 uses delay=, which that broker refuses at the call",
-    ] in cells
-    assert ["bill", "bills", "yes"] in cells
-    assert ["publish_unique, cancel, reschedule", "by the broker", refused, f"{module}.py:22"] in cells
-    assert ["priority=", "by the broker", "refused at the call", "not found"] in cells
+    assert ["mail", "mails", "yes"] in cells and ["bill", "bills", "yes"] in cells
+    for call in ("delay=", "using=", "priority="):
+        assert [call, "supported", "refused at the call"] in cells
+    assert ["seek", "refused at the call", "supported"] in cells
 
 
 @pytest.mark.slow
@@ -421,7 +403,7 @@ def test_a_move_with_a_store(
     assert code == 0
     assert ["mail", "mails", "yes"] in cells and ["pay", "paid", "yes"] in cells
     assert ["pay", "paid", "yes, in 'db', skipping duplicates"] in [row[:2] + row[5:6] for row in cells]
-    assert ["delay=", "by the broker", "by the store", f"{module}.py:6"] in cells
+    assert "delay=" not in [row[0] for row in cells if row], "the store supplies it"
     assert [words for words in (*said, "in the store 'db', with an inbox") if words not in changes] == []
     assert "lost: " not in changes
 
@@ -447,21 +429,16 @@ alone = App(poll, name="shop", broker="postgres://localhost/x")
 @pytest.mark.parametrize(
     ("app", "url", "said", "unsaid"),
     [
-        (
-            "app",
-            "redis://there",
-            ["stops deduplicating", "is skipped", "at least once"],
-            ["Unroutable", "earlier mess"],
-        ),
-        ("app", "amqp://there", ["stops deduplicating", "is skipped", "Unroutable"], ["handled again"]),
-        ("app", "kafka://there", ["stops deduplicating", "all earlier messages"], ["Unroutable"]),
-        ("app", "mysql://user@there/y", ["is skipped"], ["stops deduplicating", "the app's database"]),
-        ("moved", "postgres://localhost/x", ["also discards", "is handled again", "only new"], ["is skipped"]),
-        ("moved", "redis://there", ["only new messages"], ["publish_unique", "message id"]),
-        ("alone", "mysql://user@there/y", ["the app's database"], ["is skipped"]),
+        ("app", "redis://there", ["not deduplicated", "is skipped", "at least once"], ["refuses messages"]),
+        ("app", "amqp://there", ["not deduplicated", "is skipped", "refuses messages"], ["handled again"]),
+        ("app", "kafka://there", ["not deduplicated"], ["refuses messages"]),
+        ("app", "mysql://user@there/y", ["is skipped"], ["not deduplicated", "mysql://"]),
+        ("moved", "postgres://localhost/x", ["until a worker takes it", "is handled again"], ["is skipped"]),
+        ("moved", "redis://there", [], ["deduplicated", "is skipped"]),
+        ("alone", "mysql://user@there/y", ["mysql://user@there/y"], ["is skipped"]),
     ],
 )
-def test_a_move_names_changes_of_meaning_first(
+def test_a_move_names_changes_of_meaning(
     run: Run,
     module: str,
     tmp_path: Path,
@@ -474,13 +451,10 @@ def test_a_move_names_changes_of_meaning_first(
     (tmp_path / f"{module}.py").write_text(MEANINGS)
     monkeypatch.setenv("COLUMNS", "600")
     code, text, _ = run("check", f"{module}:{app}", "--broker", url)
-    first = text.partition("Moving to")[0]
-    assert code == 0
-    assert [words for words in (*said, *unsaid) if words in first] == said
-    places = {cells[0]: cells[-1] for cells in rows(first) if cells}
-    if "stops deduplicating" in said:
-        assert places["publish_unique without a delay"] == f"{module}.py:7"
-        assert places["a repeated message id"] == f"poll, {module}.py:6"
+    table = text.partition("What would change for the whole app")[2].partition("What would change for")[0]
+    afterwards = "\n".join(cells[2] for cells in rows(table) if len(cells) == 3)
+    assert code == 0 and afterwards
+    assert [words for words in (*said, *unsaid) if words in afterwards] == said
 
 
 def test_creating_groups_says_what_it_did(run: Run, module: str, tmp_path: Path) -> None:

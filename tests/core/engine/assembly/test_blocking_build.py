@@ -100,7 +100,7 @@ IMPORTS = 'run_in="process": a process finds its handler by importing it, and '
 @pytest.mark.parametrize(
     ("handler", "options", "text"),
     [
-        (blocks, {"run_in": "fork"}, 'run_in: \'fork\' is neither "thread" nor "process"'),
+        (blocks, {"run_in": "fork"}, "run_in: 'fork': one of thread, process is needed"),
         (asynchronous, PROCESS, "run_in='process' is for a `def` function; this one is `async def`"),
         (asynchronous, {"run_in": "thread"}, "run_in='thread' is for a `def` function; this one is `async def`"),
         (generates, {}, "a handler is an `async def` function or a plain `def`; this one is a generator"),
@@ -149,11 +149,11 @@ def test_more_workers_than_processes() -> None:
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"threads": 0}, "threads: 0 is not a whole number above zero"),
-        ({"threads": True}, "threads: True is not a whole number above zero"),
-        ({"processes": "2"}, "processes: '2' is not a whole number above zero"),
-        ({"watchdog": -1}, "watchdog: -1 is no number of seconds"),
-        ({"watchdog": "1"}, "watchdog: '1' is no number of seconds"),
+        ({"threads": 0}, "threads: 0: a whole number of at least 1 is needed"),
+        ({"threads": True}, "threads: True: a whole number of at least 1 is needed"),
+        ({"processes": "2"}, "processes: '2': a whole number of at least 1 is needed"),
+        ({"watchdog": -1}, "watchdog: -1: a number of seconds, zero or more, is needed"),
+        ({"watchdog": "1"}, "watchdog: '1': a number of seconds, zero or more, is needed"),
     ],
 )
 def test_the_apps_own_options(options: dict[str, Any], text: str) -> None:
@@ -172,7 +172,9 @@ def test_the_configuration_has_them_too(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setenv("STREAMFW_THREADS", "0")
     with pytest.raises(ExceptionGroup) as caught:
         App().build()
-    assert "threads: 0 is below 1 (set by STREAMFW_THREADS)" in str(caught.value.exceptions[0])
+    assert "threads: 0: a whole number of at least 1 is needed (set by STREAMFW_THREADS)" in str(
+        caught.value.exceptions[0]
+    )
 
 
 def test_what_is_right() -> None:

@@ -110,8 +110,8 @@ def test_all_mistakes_come_together(monkeypatch: pytest.MonkeyPatch) -> None:
         "wait: Expected `float | null`, got `str` (set by STREAMFW_WAIT)",
         "brokers.typo.url: 'memry://user@host' has no known scheme",
         f"{where}misspelt('orders'): wrkers: there is no such option; did you mean 'workers'?",
-        f"{where}wrong_type('orders'): workers: '8' is not a whole number",
-        f"{where}wrong_type('orders'): timeout: -1 is not a number of seconds above zero",
+        f"{where}wrong_type('orders'): workers: '8': a whole number of at least 1 is needed",
+        f"{where}wrong_type('orders'): timeout: -1: a number of seconds above zero is needed",
         f"{where}wrong_type('orders'): parameters 'order' and 'other' both look like the body",
         f"{where}wrong_type('orders'): {where}misspelt('orders') subscribes to the same queue in the same group",
         f"{where}not_honoured('a'): ordered_by='key': the broker keeps no order over a group of processes",
@@ -132,20 +132,20 @@ def test_all_mistakes_come_together(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"workers": 0}, "workers: 0 is below 1"),
-        ({"workers": True}, "workers: True is not a whole number"),
-        ({"workers": 1.5}, "workers: 1.5 is not a whole number"),
-        ({"workers": None}, "workers: None is not a whole number"),
-        ({"attempts": 0}, "attempts: 0 is below 1"),
-        ({"prefetch": -1}, "prefetch: -1 is below 1"),
-        ({"held": 0}, "held: 0 is below 1"),
-        ({"max_bytes": "1 MB"}, "max_bytes: '1 MB' is not a whole number"),
-        ({"timeout": float("nan")}, "timeout: nan is not a number of seconds above zero"),
-        ({"timeout": float("inf")}, "timeout: inf is not a number of seconds above zero"),
-        ({"timeout": "3"}, "timeout: '3' is not a number of seconds above zero"),
-        ({"timeout": True}, "timeout: True is not a number of seconds above zero"),
-        ({"ordered_by": "keys"}, 'ordered_by: \'keys\' is neither "key" nor "partition"'),
-        ({"ordered_by": ["key"]}, "ordered_by: ['key'] is neither"),
+        ({"workers": 0}, "workers: 0: a whole number of at least 1 is needed"),
+        ({"workers": True}, "workers: True: a whole number of at least 1 is needed"),
+        ({"workers": 1.5}, "workers: 1.5: a whole number of at least 1 is needed"),
+        ({"workers": None}, "workers: None: a whole number of at least 1 is needed"),
+        ({"attempts": 0}, "attempts: 0: a whole number of at least 1 is needed"),
+        ({"prefetch": -1}, "prefetch: -1: a whole number of at least 1 is needed"),
+        ({"held": 0}, "held: 0: a whole number of at least 1 is needed"),
+        ({"max_bytes": "1 MB"}, "max_bytes: '1 MB': a whole number of at least 1 is needed"),
+        ({"timeout": float("nan")}, "timeout: nan: a number of seconds above zero is needed"),
+        ({"timeout": float("inf")}, "timeout: inf: a number of seconds above zero is needed"),
+        ({"timeout": "3"}, "timeout: '3': a number of seconds above zero is needed"),
+        ({"timeout": True}, "timeout: True: a number of seconds above zero is needed"),
+        ({"ordered_by": "keys"}, "ordered_by: 'keys': one of key, partition is needed"),
+        ({"ordered_by": ["key"]}, "ordered_by: ['key']: one of"),
         ({"group": ""}, "group: is an empty name"),
         ({"group": 5}, "group: 5 is not text"),
         ({"broker": 5}, "broker: 5 is not text"),
@@ -154,8 +154,8 @@ def test_all_mistakes_come_together(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"dead_letter": "orders"}, "dead_letter: 'orders' is what it subscribes to"),
         ({"publishes": ""}, "publishes: is an empty name"),
         ({"transactional": "yes"}, "transactional='yes': there is no such broker"),
-        ({"task_per_message": 1}, "task_per_message: 1 is neither True nor False"),
-        ({"retries_hold_key": "no"}, "retries_hold_key: 'no' is neither True nor False"),
+        ({"task_per_message": 1}, "task_per_message: 1: True or False is needed"),
+        ({"retries_hold_key": "no"}, "retries_hold_key: 'no': True or False is needed"),
         ({"retries_hold_key": False}, "retries_hold_key: False goes with ordered_by"),
         ({"backoff": 3}, "backoff: 3 is not a Backoff"),
         ({"on_error": [ValueError]}, "on_error: [<class 'ValueError'>] is not a mapping"),
@@ -366,7 +366,7 @@ class TestTheAppItself:
             assert found.startswith("brokers.default")
 
     def test_what_is_no_handler(self) -> None:
-        assert mistake(App("orders")).startswith("subscribers: 'orders' is text")  # type: ignore[arg-type]
+        assert mistake(App("orders")).startswith("subscribers: are handlers and routers")  # type: ignore[arg-type]
 
     def test_a_subscriber_without_what_it_subscribes_to(self) -> None:
         with pytest.raises(TypeError, match="needs what it subscribes to"):
@@ -491,7 +491,7 @@ def test_settings_of_a_subscriber(monkeypatch: pytest.MonkeyPatch) -> None:
     assert found == [
         "subscribers.ship.attempts: Expected `int | null`, got `str` (set by STREAMFW_SUBSCRIBERS__SHIP__ATTEMPTS)",
         "subscribers.shop: no handler has this name; did you mean 'ship'?",
-        "subscribers.ship.workers: 0 is below 1",
+        "subscribers.ship.workers: 0: a whole number of at least 1 is needed",
     ]
 
 

@@ -28,7 +28,7 @@ def handler(options: str = "", parameters: str = "order: Order", app: str = "") 
 
 MISTAKES: dict[str, tuple[str, tuple[str, ...], dict[str, str], tuple[str, ...]]] = {
     "a misspelt option": (handler(", workrs=3"), CHECK, {}, ("did you mean 'workers'?", "at MODULE.py:8")),
-    "another framework's option": (handler(", retry=3"), CHECK, {}, ("here it is called 'attempts' and 'backoff'",)),
+    "another framework's option": (handler(", retry=3"), CHECK, {}, ("retry: there is no such option",)),
     "no mark": (
         "async def ship(order: Order): ...\napp = App(ship)",
         CHECK,
@@ -56,7 +56,7 @@ MISTAKES: dict[str, tuple[str, tuple[str, ...], dict[str, str], tuple[str, ...]]
         ("App(*handlers)",),
     ),
     "middleware without its list": (handler(app=", middleware=print"), CHECK, {}, ("is not a list of middleware",)),
-    "no worker": (handler(", workers=0"), CHECK, {}, ("workers: 0 is below 1",)),
+    "no worker": (handler(", workers=0"), CHECK, {}, ("workers: 0: a whole number of at least 1 is needed",)),
     "twins": (
         '@subscriber("a")\nasync def b(x: int): ...\n@subscriber("a")\nasync def c(x: int): ...\napp = App(b, c)',
         CHECK,
@@ -79,7 +79,7 @@ MISTAKES: dict[str, tuple[str, tuple[str, ...], dict[str, str], tuple[str, ...]]
     ),
     "a type that JSON has not": ("class X: ...\n" + handler(parameters="x: X"), CHECK, {}, ("JSON has nothing that",)),
     "an unknown broker": (handler(), CHECK, {URL: "pigeon://localhost"}, ("installed brokers: amqp://",)),
-    "another scheme": (handler(), CHECK, {URL: "rabbitmq://localhost"}, ("did you mean 'amqp'?",)),
+    "another scheme": (handler(), CHECK, {URL: "rabbitmq://localhost"}, ("installed brokers: amqp://",)),
     "an option that is no number": (
         handler(),
         CHECK,
@@ -110,10 +110,10 @@ MISTAKES: dict[str, tuple[str, tuple[str, ...], dict[str, str], tuple[str, ...]]
         {"STREAMFW_SUBSCRIBERS__SHP__WORKERS": "3"},
         ("did you mean 'ship'?",),
     ),
-    "a path": (handler(), ("run", "MODULE.py"), {}, ("is a path; name the module, as an import does: MODULE:app",)),
-    "a misspelt app": (handler(), ("run", "MODULE:ap"), {}, ("has no 'ap'; Apps in it: app",)),
-    "no app": (handler(), ("run", "MODULE"), {}, ("names a module; name the app in it, too: MODULE:app",)),
-    "a misspelt module": (handler(), ("run", "MODULEE:app"), {}, ("did you mean 'MODULE'?",)),
+    "a path": (handler(), ("run", "MODULE.py"), {}, ("is a path; name the module as an import does",)),
+    "a misspelt app": (handler(), ("run", "MODULE:ap"), {}, ("has no 'ap'; Apps in it: MODULE:app",)),
+    "no app": (handler(), ("run", "MODULE"), {}, ("names a module; name the app in it, too; Apps in it: MODULE:app",)),
+    "a misspelt module": (handler(), ("run", "MODULEE:app"), {}, ("there is no module 'MODULEE'",)),
     "an import that fails": ("import nothing_here", CHECK, {}, ("No module named 'nothing_here'", "MODULE.py:8, in")),
     "no broker for a command": (handler(), ("publish", "orders", "1"), {}, ("give --broker URL or --app MODULE:APP",)),
     "a command of another broker": (

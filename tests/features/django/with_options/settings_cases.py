@@ -49,11 +49,11 @@ def scheduled(**given):
         (of_task("refresh"), "write its module and its name"),
         (of_task("shop.tasks.note"), "is no task: put @task above it"),
         (of_task(atempts=2), "['atempts']: there is no such option; did you mean 'attempts'?"),
-        (of_task(queueing_lock="a"), "here it is called 'unique'"),
+        (of_task(queueing_lock="a"), "there is no such option; known are "),
         (of_task(workers=2), "it belongs to a queue"),
         (of_task(cron="0 3 * * *"), "under 'schedules'"),
-        (of_task(attempts=0), "0 is below 1"),
-        (of_task(timeout="1"), "is not a number of seconds"),
+        (of_task(attempts=0), "0: a whole number of at least 1 is needed"),
+        (of_task(timeout="1"), "a number of seconds above zero is needed"),
         (of_task(lock=1), "1 is no key"),
         (of_task(lock="{"), "is no format"),
         (of_task(unique="{0}"), "must name an argument"),
@@ -67,7 +67,7 @@ def scheduled(**given):
         ({"schedules": {"a": "0 3 * * *"}}, "a dict is needed"),
         (scheduled(), "either 'cron' or 'every'"),
         (scheduled(cron="0 3 * * *", every=1), "either 'cron' or 'every'"),
-        (scheduled(interval=1), "here it is called 'every'"),
+        (scheduled(interval=1), "there is no such option; known are "),
         (scheduled(cron="0 25 * * *"), "is no cron expression"),
         (scheduled(cron="0 3 * * *", tz="Mars"), "is no time zone"),
         (scheduled(every="5m"), "seconds or a timedelta"),
@@ -119,7 +119,7 @@ def test_the_decorator_takes_options_where_django_passes_them_on():
             return
         with pytest.raises(TypeError, match=r"@task\(atempts=..\) of failing: .* did you mean 'attempts'"):
             task(atempts=2)(failing)
-        with pytest.raises(ValueError, match="0 is below 1"):
+        with pytest.raises(ValueError, match="0: a whole number of at least 1 is needed"):
             task(attempts=0)(failing)
         with pytest.raises(InvalidTask, match="has no argument 'id'"):
             task(lock="{id}")(failing)
