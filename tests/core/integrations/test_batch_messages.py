@@ -1,5 +1,6 @@
 """Batch handlers and their providers get the messages, with the fields of their broker."""
 
+from annotationlib import ForwardRef
 from collections.abc import Sequence
 from typing import Annotated, Any
 
@@ -131,6 +132,7 @@ def test_an_error_names_the_parameter_as_it_is_written(annotation, says):
         (MessageBatch | None, False, "take list[Message]"),
         (tuple[Message, ...] | None, True, "take list[Message]"),
         ("list[elsewhere.Message] | None", True, "cannot be evaluated"),
+        (ForwardRef("list[elsewhere.Message] | None"), True, "cannot be evaluated"),
         (Order | None, True, "write list[..] around"),
         (list[Order] | None, False, "without list[..]"),
     ],
