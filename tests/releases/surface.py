@@ -22,7 +22,9 @@ def parameters(value):
 
 def members(kind):
     own = [base for base in kind.__mro__ if base.__module__.startswith("streamfw")]
-    return {name for base in own for name in vars(base) if not name.startswith(("_", "test_"))}
+    # An `UnsupportedMethod` of 0.11.0 only raises an error with a hint, so no program uses it.
+    names = {name for base in own for name, value in vars(base).items() if type(value).__name__ != "UnsupportedMethod"}
+    return {name for name in names if not name.startswith(("_", "test_"))}
 
 
 def with_members(paths):

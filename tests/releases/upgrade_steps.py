@@ -15,4 +15,10 @@ class Step(NamedTuple):
 UPGRADE_STEPS: dict[str, dict[str, list[Step]]] = {}
 
 # The breaks of signatures by the release's commit, as `surface.breaks` words them.
-CHANGED_SIGNATURES: dict[str, list[str]] = {"7932ae69": ["streamfw.brokerkit.range_mistakes is gone"]}
+CHANGED_SIGNATURES: dict[str, list[str]] = {
+    "7932ae69": [
+        "streamfw.brokerkit:range_mistakes is gone",
+        "streamfw.brokerkit:PrivateParts.warn is gone",
+        "streamfw.brokerkit:PrivateParts.warn_if_imported is gone",
+    ]
+}

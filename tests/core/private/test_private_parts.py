@@ -135,7 +135,7 @@ class Derived(Base):
         return self._only_read
 
 
-def test_a_missing_name_is_refused_or_told_once(caplog):
+def test_a_missing_name_is_refused():
     names = {
         f"{__name__}:Derived": "_assigned _Base__mangled _method _old|_method _only_read",
         f"{__name__}:Gone": "_any",
@@ -144,8 +144,6 @@ def test_a_missing_name_is_refused_or_told_once(caplog):
     text = f"pytest {version('pytest')} lacks Derived._only_read, {__name__}.Gone, so nothing works: pip install"
     with pytest.raises(BrokerRefused, match=re.escape(text)):
         parts.require()
-    assert (parts.warn(), parts.warn()) == (False, False)
-    assert caplog.messages == [parts.problem]
 
 
 def wrapped(function):
@@ -179,8 +177,6 @@ async def test_each_owner_is_examined():
 
 def test_a_library_that_is_not_used_is_no_problem():
     assert PrivateParts("absent", "1", "", {"not_installed.module:Class": "_name"}).problem is None
-    PrivateParts("this", "1", "", {"this": "_name"}).warn_if_imported()
-    assert "this" not in sys.modules
 
 
 def renamed(directory, package, name):
