@@ -39,6 +39,6 @@ Beside these steps:
 - State of a pump: `pump_plan` (its settings and counters) and `pump_lifecycle` (its phase).
 - Control by the source: `pump_controller`, which pauses the workers by `worker_pauses`, and cancels their handlers by
   `key_handover`.
-- Health: `pump_diagnosis` reads the records of `streamfw.engine.health`. `unstarted_messages` measures what waits in
-  the process. `pump_readings` has the gauges.
+- Health: `pump_diagnosis` reads the records of `streamfw.engine.health`. `fetched_messages` measures what runs and
+  waits in the process.
 """

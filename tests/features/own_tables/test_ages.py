@@ -20,8 +20,8 @@ async def first_age(db, table):
 
     async with db.running(handle) as app:
         (pump,) = pumps_of(app)
-        await eventually(lambda: pump.unstarted.count_and_age()[0])
-        return pump.unstarted.count_and_age()[1]
+        await eventually(lambda: pump.fetched.unstarted_count_and_age()[0])
+        return pump.fetched.unstarted_count_and_age()[1]
 
 
 @pytest.mark.sampled
