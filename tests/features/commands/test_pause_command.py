@@ -204,9 +204,9 @@ async def test_one_group_of_a_log(shop, database, migrated):
 @pytest.mark.postgres
 async def test_an_idle_app_on_postgres_reads_the_pauses_once(shop, database, migrated, monkeypatch):
     async with shop.app(broker=database.dsn).running() as app:
-        watch, looks = app._current_run._pause_follower.poller, []
+        watch, looks = app._current_run._pause_follower, []
         would_tell = watch._sources_would_report_pause
-        monkeypatch.setattr("streamfw.app.pause_poller._SLOW_POLL_SECONDS", 3600)
+        monkeypatch.setattr("streamfw.app.pause_follower._SLOW_POLL_SECONDS", 3600)
         monkeypatch.setattr(watch, "_sources_would_report_pause", lambda keeper: looks.append(0) or would_tell(keeper))
         await eventually(lambda: len(looks) > 10)
         assert app.connection()._pauses._connection.statements == 2  # the first one finds the table
