@@ -91,7 +91,7 @@ def metric(app, name):
         (ORDERS, {"group": "shop-{tenant}"}, "group: it takes no placeholders"),
         (ORDERS, {"dead_letter": "failed.{tenant}"}, "dead_letter: it takes no placeholders"),
         (ORDERS, {"publishes": "shipped.{tenant}"}, "would stay unfilled"),
-        (ORDERS, {"workers": 0}, "below 1"),
+        (ORDERS, {"workers": 0}, "at least 1"),
         (Template("my orders.{tenant}"), {"broker": "kafka"}, "my orders.tenant"),
         (ORDERS, {"broker": "db", "transactional": True, "workers": 500}, "pool_size"),
     ],
