@@ -242,7 +242,7 @@ async def test_records_of_one_position_and_their_copies(store):
 async def test_an_earlier_mark_does_not_count_for_a_later_record(database):
     async with kit(database) as opened:
         marks, now = MarkStore.of(opened.connection).marks(), time.time()
-        await opened.connection.require(INBOX)
+        await opened.connection._access.require_tables(INBOX)
         await opened.sql.execute("insert into streamfw.inbox values ('c', 't-0-0', now() - interval '1 hour')")
         before, later, wrong_clock = (record(b"a", now + hours * 3600) for hours in (-2, 0, 9))
         assert await marks.known("c", [before, later, wrong_clock]) == {before, wrong_clock}

@@ -6,10 +6,10 @@ import pytest
 
 from streamfw.contracts.store.marks import MarkId
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable
-from streamfw_postgres.inbox.marks import PostgresMarkStore
+from streamfw_postgres.inbox.marks import PostgresMarks
 from streamfw_postgres.outbox.addresses import PostgresAddresses
 from streamfw_postgres.outbox.relays import PostgresRelayStore
-from streamfw_postgres.outbox.tracked import PostgresTrackedStore
+from streamfw_postgres.outbox.tracked import PostgresTrackedMessages
 from streamfw_postgres.store.unit import PostgresUnit
 
 
@@ -31,7 +31,7 @@ def access():
 )
 async def test_early_marks_answer_the_inbox_or_are_removed(access, ids, count, new, statements, unused):
     """`count`: the inserted marks, or one more than all if all messages are handled. Only "a" reaches the inbox."""
-    marks = PostgresMarkStore(access).marks()
+    marks = PostgresMarks(access).marks()
     early = marks.early("billing", list(ids))
     link = Mock(fetchval=AsyncMock(return_value=["a", "c"]), fetch=AsyncMock(return_value=[]))
     await early.written(f"SELECT {count}", link)
@@ -43,7 +43,7 @@ async def test_early_marks_answer_the_inbox_or_are_removed(access, ids, count, n
 
 
 def test_an_id_that_could_fail_gets_no_early_mark(access):
-    marks = PostgresMarkStore(access).marks()
+    marks = PostgresMarks(access).marks()
     detoured = MarkId.of("a")
     detoured.former = 0
     assert marks.early("c", ["\ud800", "a\0", "a" * 600, detoured]) is None
@@ -52,7 +52,7 @@ def test_an_id_that_could_fail_gets_no_early_mark(access):
 
 
 async def test_a_transaction_that_is_foreign_or_broken(access):
-    marks = PostgresMarkStore(access).marks()
+    marks = PostgresMarks(access).marks()
     with pytest.raises(BrokerRefused, match="cannot use this transaction"):
         await marks.add("billing", ["a"], object())
     with pytest.raises(BrokerUnavailable, match="marking a message"):
@@ -61,12 +61,12 @@ async def test_a_transaction_that_is_foreign_or_broken(access):
 
 async def test_pruning_goes_on_until_nothing_is_left(access):
     access.new_shared().count = AsyncMock(side_effect=[2000, 5, 0])
-    assert await PostgresMarkStore(access).prune_inbox(60) == 2005
+    assert await PostgresMarks(access).prune_inbox(60) == 2005
 
 
 async def test_each_first_call_names_a_missing_table_or_a_closed_connection(access):
-    store = PostgresMarkStore(access)
-    features = store.marks, PostgresTrackedStore(access).tracked, PostgresRelayStore(access, None).relays
+    store = PostgresMarks(access)
+    features = store.marks, PostgresTrackedMessages(access).tracked, PostgresRelayStore(access, None).relays
     marks, tracked, relays = (feature() for feature in features)
     access.require_tables.side_effect = BrokerRefused("run migrate")
     for method, *arguments in [

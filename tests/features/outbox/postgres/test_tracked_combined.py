@@ -6,13 +6,13 @@ from typing import Annotated, Any
 import pytest
 
 from streamfw import App, Backoff, UnitConnection, subscriber
+from streamfw.brokerkit.header_column import encode
 from streamfw.errors import BrokerUnavailable, Rejected, Unavailable
 from streamfw.inbox import Inbox
 from streamfw.message import Headers
 from streamfw.outbox import Outbox, Tracked
 from streamfw_postgres.outbox.tracked_tables import TRACKED
 from streamfw_postgres.schema import migrations
-from streamfw_postgres.schema.headers import encode
 from tests.features.outbox.postgres.kit import Target, brokers, empty
 from tests.helpers import eventually
 from tests.services.proxy import Proxy
