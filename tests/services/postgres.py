@@ -32,7 +32,7 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.embedded.binaries import Account, unprivileged_account, wheel_binaries
 from streamfw_postgres.embedded.server import PostgresServer, ServerState
-from streamfw_postgres.embedded.steps import EmbeddedError, Steps
+from streamfw_postgres.embedded.steps import EmbeddedError, Steps, run
 
 from ._certificates import make_certificates
 from ._homes import Service, fail, free_port, register, remembered, run_directory, running
@@ -295,21 +295,22 @@ class OwnPostgres:
 
     def stop(self) -> None:
         """Shut it down: its clients are disconnected, new ones are refused."""
-        self.server.stop()
+        run(self.server.stop_steps())
 
     def start(self) -> None:
-        self.server.start()
+        run(self.server.start_steps())
 
     def restart(self) -> None:
-        self.server.restart()
+        self.stop()
+        self.start()
 
     def kill(self) -> None:
         """End it as a power cut would, but for what the kernel had written (SIGKILL)."""
-        self.server.crash(signal.SIGKILL)
+        crash_server(self.server, signal.SIGKILL)
 
     def crash(self) -> None:
         """Immediate shutdown: no checkpoint, clients are told."""
-        self.server.crash(signal.SIGQUIT)
+        crash_server(self.server, signal.SIGQUIT)
 
     @contextmanager
     def standby(self) -> Iterator[OwnPostgres]:
@@ -374,6 +375,16 @@ class OwnPostgres:
     def thaw(self) -> None:
         """Let all go on."""
         _signal_all(self.server, signal.SIGCONT)
+
+
+def crash_server(server: PostgresServer, number: signal.Signals = signal.SIGKILL) -> None:
+    """End a server without a shutdown checkpoint: by SIGKILL, or with `SIGQUIT` by an immediate shutdown."""
+
+    def steps() -> Steps:
+        has_stopped = yield from server._signal_and_wait(number, server._stop_timeout)
+        assert has_stopped, f"processes of {server} outlived its {number.name}; {server.describe_log_tail()}"
+
+    run(steps())
 
 
 def _signal_all(server: PostgresServer, number: signal.Signals) -> None:

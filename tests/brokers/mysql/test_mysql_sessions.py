@@ -152,9 +152,7 @@ async def test_no_mode_changes_what_is_read_about_a_table(mysql, url):
         link = await connection.database.shared_pool.acquire()
         for setting in settings:
             await link.run(f"set sql_quote_show_create = 1, {setting}; set {REQUIRED_VARIABLES}")
-            layout = await read_publisher_layout(
-                MySqlSession.on_link(link), QueueTable("job", id="id"), with_indexes=True
-            )
+            layout = await read_publisher_layout(MySqlSession(link.send), QueueTable("job", id="id"), with_indexes=True)
             found.append((layout.facts, [(one.default, one.extra) for one in layout.columns.values()]))
     assert [name for name, one in found[0][0].columns.items() if one.kind == "json"] == ["doc", 'a "b', "select"]
     assert [setting for setting, one in zip(settings, found, strict=True) if one != found[0]] == []

@@ -11,9 +11,9 @@ from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw_postgres.consume.claim_deadlines import ClaimDeadlines, one_unless_late_sql
 from streamfw_postgres.consume.depth import DepthGauge
 from streamfw_postgres.consume.neighbours import NeighbourCheck
-from streamfw_postgres.consume.polling import STANDS_BY, Poller, PollRequest
+from streamfw_postgres.consume.polling import BURST_SECONDS, STANDS_BY, Poller, PollRequest
 from streamfw_postgres.consume.queue_scanner import QueueScanner
-from streamfw_postgres.consume.timing import BURST_SECONDS, RELAY_SPACING_SECONDS, QueueTiming, TickFindings
+from streamfw_postgres.consume.timing import RELAY_SPACING_SECONDS, QueueTiming, TickFindings
 from tests.brokers.postgres.fakes import session, values_of
 from tests.virtual_time import about, block, in_virtual_time, moment, now
 

@@ -29,7 +29,7 @@ from streamfw_postgres.embedded.server import PostgresServer, ServerState
 from streamfw_postgres.embedded.sharing import ServerUser
 from streamfw_postgres.embedded.steps import Steps, open_lock_file, run, try_lock
 from tests.helpers import eventually
-from tests.services.postgres import free_port
+from tests.services.postgres import crash_server, free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("embedded")]
 
@@ -43,7 +43,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
     path = tmp_path / "db"
     yield path
     if path.is_dir():
-        server(path).crash(signal.SIGQUIT)
+        crash_server(server(path), signal.SIGQUIT)
 
 
 @pytest.fixture(scope="session")
@@ -513,7 +513,7 @@ async def test_a_cancelled_user_stops_the_server(home: Path) -> None:
 async def test_a_server_that_crashed_starts_again_with_what_was_committed(home: Path, how: signal.Signals) -> None:
     async with embedded(home) as facts:
         await fetch(facts, "create table t as select generate_series(1, 1000)")
-        await asyncio.to_thread(server(home).crash, how)
+        await asyncio.to_thread(crash_server, server(home), how)
         async with embedded(home) as again:  # while the first user is there
             assert await fetch(again, "select count(*) from t") == 1000
     assert server(home).state() is ServerState.STOPPED
@@ -523,7 +523,7 @@ async def test_a_server_that_crashed_starts_again_with_what_was_committed(home: 
 async def test_a_stale_pid_file_whose_pid_is_somebody_else_now(home: Path) -> None:
     async with embedded(home):
         content = (home / "data" / "postmaster.pid").read_text()
-        await asyncio.to_thread(server(home).crash)
+        await asyncio.to_thread(crash_server, server(home))
     with subprocess.Popen(["/bin/sleep", "60"], **unprivileged_account().run_as()) as other:
         try:
             lines = content.splitlines(keepends=True)
