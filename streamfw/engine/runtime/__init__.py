@@ -30,7 +30,7 @@ Start with `pump`. A delivery takes five steps:
    `local_retries`. `retry_queue` then puts it before the new messages of step 2. `postponed_deliveries` continues a
    delay that began in another process.
 5. Settle. `Settler` (`settler`) gives the outcomes to the source in groups, which frees the budget for step 1.
-   `settle_failures` retries what fails. `dead_letter_publisher` makes the dead letters that the source cannot, and
+   It also retries what fails. `dead_letter_publisher` makes the dead letters that the source cannot, and
    `passed_on_letters` keeps those that a handler has read.
 
 Beside these steps:

@@ -98,7 +98,7 @@ async def test_a_subscriber_is_back_with_the_first_other_one(monkeypatch: pytest
 
 
 async def test_a_blocked_settlement_is_tried_again_and_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streamfw.engine.runtime.settle_failures.BLOCKED_RETRY_SECONDS", 0.05)
+    monkeypatch.setattr("streamfw.engine.runtime.settler.BLOCKED_RETRY_SECONDS", 0.05)
     source = FakeSource(prepared(20))
     tries = 0
     settle = source.settle

@@ -15,7 +15,7 @@ import pytest
 
 from streamfw import Message
 from streamfw.broker import Delivery, Settlement
-from streamfw.engine.runtime import dead_letter_publisher, fetcher, outcome_dispatcher, pump_parts, settle_failures
+from streamfw.engine.runtime import dead_letter_publisher, fetcher, outcome_dispatcher, pump_parts, settler
 from streamfw.engine.runtime import fetcher as reopener
 from streamfw.engine.runtime.key_lanes import LaneUse
 from streamfw.outcome import DeadLetter, Drop, Outcome, Retry
@@ -226,7 +226,7 @@ async def test_fuzz(monkeypatch: pytest.MonkeyPatch) -> None:
         return 0.001
 
     monkeypatch.setattr(pump_parts, "OutcomeDispatcher", NotingFlow)
-    monkeypatch.setattr(settle_failures, "backoff", soon)
+    monkeypatch.setattr(settler, "backoff", soon)
     monkeypatch.setattr(dead_letter_publisher, "backoff", soon)
     monkeypatch.setattr(reopener, "backoff", soon)
     monkeypatch.setattr(outcome_dispatcher, "RERUN_DELAY_RANGE", (0.001, 0.002))
