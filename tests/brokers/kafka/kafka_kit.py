@@ -13,6 +13,7 @@ from aiokafka.structs import ConsumerRecord
 from streamfw.errors import PublishError
 from streamfw.message import NO_HEADERS, Headers, Outgoing, new_message_id
 from streamfw_kafka.admin.cluster import Cluster
+from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.publish.publisher import KafkaPublisher
 from streamfw_kafka.settings import Settings, parse_settings
 from tests.services.kafka import Kafka, Login
@@ -54,6 +55,17 @@ async def read(kafka: Kafka, topic: str, *, isolation: str = "read_committed") -
             while await consumer.position(partition) < end:
                 found += (await consumer.getmany(partition, timeout_ms=1000)).get(partition, [])
     return found
+
+
+async def read_with_escapes(kafka: Kafka, topic: str, **options: str) -> list[ConsumerRecord[Any, Any]]:
+    """Like `read`, with our own reader, because aiokafka's stops at a header name that is not UTF-8."""
+    found: list[ConsumerRecord[Any, Any]] = []
+    async with desk(kafka.url, **options) as asked:
+        spans = {tp: (0, end) for tp, end in (await asked.cluster.topic_ends(topic)).items()}
+        async with reading(asked.cluster.nodes, spans) as reader:
+            while records := await reader.next_records():
+                found += records
+    return sorted(found, key=lambda record: (record.partition, record.offset))
 
 
 class Desk:

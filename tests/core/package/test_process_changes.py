@@ -23,7 +23,6 @@ KNOWN = {
     "streamfw/observe/handler_logs.py": ("logging.Logger.makeRecord", "`logging.Logger.makeRecord`"),
     "streamfw/orm/joining/hooks.py": ("sqlalchemy.Engine", "`Engine.connect` and `raw_connection`"),
     "streamfw/private/sqlalchemy.py": ("sqlalchemy.orm.Session", "methods of `Session`"),
-    "streamfw_kafka/protocol/undecodable_headers.py": ("aiokafka.consumer.fetcher.MemoryRecords", "`MemoryRecords`"),
     "streamfw_kafka/protocol/log_filter.py": ("addFilter setLevel", "loggers of aiokafka"),
     "streamfw_kafka/protocol/sasl.py": ("addFilter", "SASL"),
     "streamfw_rabbit/amqp/quiet_connection.py": ("addFilter", "aiormq"),

@@ -36,7 +36,7 @@ DRIVER_NAMES = {
         "aiokafka.client:AIOKafkaClient": "_conns _get_conn _md_synchronizer _metadata_update "
         "_on_connection_closed _request_timeout_ms _sync_task add_topic bootstrap cluster force_metadata_update send",
         "aiokafka:AIOKafkaConsumer": "_client _closed _coordinator _fetcher _group_id _subscription",
-        "aiokafka.consumer.fetcher": "MemoryRecords READ_COMMITTED",
+        "aiokafka.consumer.fetcher": "READ_COMMITTED",
         "aiokafka.consumer.fetcher:Fetcher": "_fetch_max_wait_ms _fetch_task _notify _pending_tasks _records "
         "_wait_consume_future fetched_records",
         "aiokafka.consumer.fetcher:FetchResult": "_partition_records _update_position check_assignment getall has_more",

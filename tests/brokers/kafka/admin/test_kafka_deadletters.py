@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 from aiokafka import TopicPartition
-from aiokafka.consumer import fetcher
-from aiokafka.record.memory_records import MemoryRecords
 
 from streamfw import App, Backoff, Message, subscriber
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable, NotPutBack
@@ -246,11 +244,8 @@ async def test_a_compacted_topic_loses_no_records(kafka: Kafka, on: KafkaConnect
     assert await read(kafka, name) == []
 
 
-async def test_letters_with_header_names_that_are_no_utf8_stay_as_they_were(
-    kafka: Kafka, on: KafkaConnection, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_letters_with_header_names_that_are_no_utf8_stay_as_they_were(kafka: Kafka, on: KafkaConnection) -> None:
     """aiokafka raises at the first of them, and forgets what it had taken of other partitions: that must not go."""
-    monkeypatch.setattr(fetcher, "MemoryRecords", MemoryRecords)  # as in a process that has not met one yet
     name = await dead(kafka, 8)
     strange = await bury(on, name, b"1000", b"1001", b"1002", key="all in one", headers=[("\udcff", b"1")])
     for partition in range(8):

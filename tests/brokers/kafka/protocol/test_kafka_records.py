@@ -5,9 +5,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from aiokafka.consumer import fetcher
 from aiokafka.errors import CorruptRecordException
-from aiokafka.record.memory_records import MemoryRecords
 from aiokafka.structs import ConsumerRecord
 
 from streamfw import TOMBSTONE, Batch, Message, subscriber
@@ -84,9 +82,8 @@ async def test_headers_survive_both_ways(kafka: Kafka) -> None:
         assert message.headers.raw("bytes") == b"\xff\x00\xfe"
 
 
-async def test_a_name_of_a_header_that_is_no_utf8_stops_nobody(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_name_of_a_header_that_is_no_utf8_stops_nobody(kafka: Kafka) -> None:
     """aiokafka raises out of ``getmany``, which forgets what it had taken of other partitions."""
-    monkeypatch.setattr(fetcher, "MemoryRecords", MemoryRecords)  # also where another test has met one
     name, strange = await topic(kafka, 2), b"\xff\xfe".decode("utf-8", "surrogateescape")
     async with desk(kafka.url) as it:
         for partition in range(2):

@@ -1,7 +1,7 @@
 """Keys, headers and ids of records, and records of producers that do not keep to the protocol."""
 
 import struct
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 
 from streamfw.message import TOMBSTONE, Headers
 from streamfw_kafka.protocol import undecodable_headers as foreign
+from streamfw_kafka.protocol.fetch_buffers import UnpackBudget, readable_batches
 from streamfw_kafka.protocol.records import (
     MESSAGE_ID,
     encode_key_and_headers,
@@ -26,8 +27,7 @@ from streamfw_kafka.protocol.records import (
     value_of,
     visible_headers,
 )
-from streamfw_kafka.protocol.undecodable_headers import TolerantRecords, tolerate_undecodable_headers
-from tests.brokers.kafka.kafka_kit import Desk, desk, new_name, outgoing, read
+from tests.brokers.kafka.kafka_kit import Desk, desk, new_name, outgoing, read_with_escapes
 from tests.services.kafka import Kafka
 
 Pairs = list[tuple[str, bytes | None]]
@@ -82,14 +82,6 @@ async def it(kafka: Kafka) -> AsyncIterator[Desk]:
         yield opened
 
 
-@pytest.fixture
-def strict() -> Iterator[None]:
-    """As a process begins, and ends."""
-    fetcher.MemoryRecords = MemoryRecords
-    yield
-    fetcher.MemoryRecords = MemoryRecords
-
-
 def batch_of(first: int, odd: bool, codec: int = 0) -> bytearray:
     """Three records, of which the second has an odd name."""
     builder = DefaultRecordBatchBuilder(2, codec, 0, -1, -1, 0, 1 << 20)
@@ -111,9 +103,7 @@ async def write(it: Desk, topic: str, data: bytearray) -> None:
     assert answer[1] == 0
 
 
-async def test_aiokafka_stops_at_a_name_that_is_not_utf8_until_it_is_told_to_tolerate_it(
-    kafka: Kafka, it: Desk, strict: None
-) -> None:
+async def test_a_name_that_is_not_utf8_stops_aiokafka_and_not_our_reader(kafka: Kafka, it: Desk) -> None:
     topic = await kafka.create_topic(new_name(), partitions=1)
     partition = TopicPartition(topic, 0)
     for odd in (False, True, False):
@@ -125,11 +115,7 @@ async def test_aiokafka_stops_at_a_name_that_is_not_utf8_until_it_is_told_to_tol
             with pytest.raises(UnicodeDecodeError):
                 await consumer.getmany(partition, timeout_ms=1000)
             assert await consumer.position(partition) == 0
-        tolerate_undecodable_headers()
-        found: list[Any] = []
-        while len(found) < 9:
-            found += (await consumer.getmany(partition, timeout_ms=1000)).get(partition, [])
-        assert await consumer.position(partition) == 9
+    found = await read_with_escapes(kafka, topic)
     assert [record.offset for record in found] == list(range(9))
     assert [record.value for record in found] == [b"0", b"1", None] * 3
     assert [record.key for record in found] == [b"k", None, b"k" * 100] * 3
@@ -146,35 +132,36 @@ async def publish_on(kafka: Kafka, it: Desk, headers: Any) -> None:
     odd = outgoing(topic, b"2", key="k", message_id="")
     odd.headers = visible_headers(headers)
     assert await it.send(outgoing(topic, b"1", key="k"), odd, outgoing(topic, b"3", key="k")) == ()
-    records = await read(kafka, topic)
+    records = await read_with_escapes(kafka, topic)
     assert [record.value for record in records] == [b"1", b"2", b"3"]
     assert records[1].headers == headers
 
 
-async def test_markers_of_transactions_are_read_as_ever(kafka: Kafka, strict: None) -> None:
-    tolerate_undecodable_headers()
+async def test_markers_of_transactions_are_read_as_ever(kafka: Kafka, it: Desk) -> None:
     topic = await kafka.create_topic(new_name(), partitions=1)
+    await write(it, topic, batch_of(0, True))
     async with AIOKafkaProducer(bootstrap_servers=kafka.bootstrap, transactional_id=new_name()) as producer:
         for keep in (True, False, True):
             await producer.begin_transaction()
             await producer.send_and_wait(topic, b"%d" % keep)
             await (producer.commit_transaction() if keep else producer.abort_transaction())
-    assert [record.value for record in await read(kafka, topic)] == [b"1", b"1"]
-    assert len(await read(kafka, topic, isolation="read_uncommitted")) == 3
+    assert [record.value for record in await read_with_escapes(kafka, topic)][3:] == [b"1", b"1"]
+    assert len(await read_with_escapes(kafka, topic, isolation="read_uncommitted")) == 3 + 3
 
 
 @pytest.mark.parametrize("codec", range(5))
 def test_records_of_all_codecs_are_read_alike(codec: int) -> None:
     """With and without the odd name (which can only be put in where nothing is compressed)."""
-    data = bytes(batch_of(0, False, codec) + batch_of(5, codec == 0, codec) + b"half a batch that was cut off"[:11])
-    records = TolerantRecords(data)
-    assert records.size_in_bytes() == len(data)
-    found = []
-    while records.has_next():
-        batch = records.next_batch()
-        assert batch.validate_crc()
-        found.append([(r.offset, r.timestamp, r.timestamp_type, r.key, r.value, r.headers, r.checksum) for r in batch])
-    assert records.next_batch() is None
+    second = batch_of(5, codec == 0, codec)
+    struct.pack_into(">q", second, 0, 5)  # its first offset
+    data = bytes(batch_of(0, False, codec) + second + b"half a batch that was cut off"[:11])
+    response = fetcher.PartitionRecords(TopicPartition("t", 0), MemoryRecords(data), None, 0, None, None, True, 0)
+    budget = UnpackBudget(1 << 20)
+    budget.escapes_names = True
+    found = [
+        [(r.offset, r.timestamp, r.timestamp_type, r.key, r.value, r.headers, r.checksum) for r in batch]
+        for batch in readable_batches(TopicPartition("t", 0), response, data, budget)
+    ]
     expected = MemoryRecords(bytes(batch_of(0, False, codec)))
     assert found[0] == [
         (r.offset, r.timestamp, r.timestamp_type, r.key, r.value, r.headers, r.checksum) for r in expected.next_batch()
@@ -189,21 +176,5 @@ def test_what_is_corrupt_stays_an_error() -> None:
     data = batch_of(0, False)
     data[61] = 0x70  # the length of the first record
 
-    class Python:
-        """aiokafka without its extension."""
-
-        def __init__(self) -> None:
-            self.batch: Any = _DefaultRecordBatchPy(memoryview(data))
-
-        def __iter__(self) -> Any:
-            return iter(self.batch)
-
     with pytest.raises(CorruptRecordException):
-        list(foreign._TolerantBatch(Python(), memoryview(data)))
-
-
-def test_without_the_extension_it_is_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    data = batch_of(0, True)
-    found = list(foreign._TolerantBatch(_DefaultRecordBatchPy(memoryview(data)), memoryview(data)))
-    assert [record.offset for record in found] == [0, 1, 2]
-    assert found[1].headers[1] == ("\udcff\udcfe\udcfdx", b"v" * 200)
+        list(foreign.with_escaped_names(_DefaultRecordBatchPy(memoryview(data)), memoryview(data)))
