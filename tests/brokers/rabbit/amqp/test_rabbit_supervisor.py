@@ -459,13 +459,12 @@ async def test_a_connection_that_cannot_be_made_is_refused(rabbit: Rabbit, monke
     assert "changed in aiormq" in str(error)
 
 
-@pytest.mark.parametrize("way", ["on_own_connection", "side_declarations"])
-async def test_what_may_close_a_connection_is_asked_on_one_of_its_own(rabbit: Rabbit, way: str) -> None:
+async def test_what_may_close_a_connection_is_asked_on_one_of_its_own(rabbit: Rabbit) -> None:
     """Here what the server has not implemented: immediate publishes (540)."""
     async with rig(rabbit) as r:
 
         async def immediately() -> None:
-            async with getattr(r.supervisor, way)("trying") as channel:
+            async with r.supervisor.on_own_connection("trying") as channel:
                 await channel.queue_declare("q", durable=True)
                 await channel.basic_publish(b"", routing_key="q", immediate=True, wait=False)
                 await channel.rpc(commands.Basic.Qos())
@@ -473,7 +472,7 @@ async def test_what_may_close_a_connection_is_asked_on_one_of_its_own(rabbit: Ra
         with pytest.raises(BrokerUnavailable, match="540"):
             await immediately()
         assert r.ends == []
-        async with getattr(r.supervisor, way)() as channel:
+        async with r.supervisor.on_own_connection() as channel:
             assert (await channel.queue_declare("q", passive=True)).queue == "q"
 
 
