@@ -237,7 +237,7 @@ def test_check_shows_only_what_is_special_and_each_thing_once(
     monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", "memory://")
     text = run("check", f"{module}:app")[1]
     of_both, of_ordered = text.split("Guarantees on memory:// for ")[1:]
-    assert of_both.startswith("ship, bill\n") and text.count(" delivery ") == 1
+    assert of_both.startswith("ship, bill\n") and text.count("\ndelivery ") == 1
     assert of_ordered.startswith("ship\n") and "over all processes of a group, by key" in of_ordered
     assert "16,777,216 bytes" not in text
     assert "--all shows them" in text

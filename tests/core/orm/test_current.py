@@ -144,5 +144,4 @@ def test_without_a_handler_the_atomic_block_of_django_counts(configured, is_open
         "django.conf": Fake(settings=Fake(configured=configured)),
     }
     monkeypatch.setattr("streamfw.orm.current.sys", Fake(modules={} if configured is None else modules))
-    monkeypatch.setattr("streamfw.orm.current.CALLERS", Fake(problem=None))
     assert current_transaction() is (default if configured and is_open else None)
