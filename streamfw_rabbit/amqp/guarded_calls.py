@@ -10,7 +10,7 @@ from streamfw.contracts.supervisor import Supervisor
 log = logging.getLogger("streamfw.rabbit")
 
 
-def call_listener(callback: Callable[..., None] | None, *arguments: object) -> None:
+def call_listener(callback: Callable[..., object] | None, *arguments: object) -> None:
     """Call a listener, and log its exceptions.
 
     If they reached a callback of the asyncio protocol, asyncio would close the connection.

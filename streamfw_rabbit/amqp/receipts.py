@@ -36,9 +36,6 @@ None: confirmed and stored. `CloseReason`: the channel ended, and the message ma
 """
 
 
-_ABANDONED: Final = CloseReason("local", 0, "its caller has given up")
-
-
 class Receipts:
     """Collects the server's replies (publisher confirms) to a group of publishes, so that one caller can wait for all
     of them.
@@ -68,14 +65,14 @@ class Receipts:
         if not self.pending_count and self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    def abandon(self) -> None:
+    def abandon(self, reason: str = "its caller has given up") -> None:
         """Give every open index a result, because the caller no longer waits.
 
         `Channel.forget_abandoned` can then drop these publishes.
         """
         for index, result in enumerate(self.results):
             if result is OPEN:
-                self.set_result(index, _ABANDONED)
+                self.set_result(index, CloseReason("local", 0, reason))
 
     async def wait(self) -> list[PublishResult]:
         """Wait for all results.

@@ -6,9 +6,10 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from streamfw_rabbit.amqp.channel import Channel
+from streamfw_rabbit.amqp.frame_parser import RawDelivery
 from streamfw_rabbit.amqp.receipts import PublishResult, Receipts
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor, ServerConnection
-from streamfw_rabbit.amqp.values import Properties, RawDelivery
+from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.errors import CloseReason
 from tests.helpers import PATIENCE, eventually
 from tests.services.rabbit import Rabbit
@@ -27,6 +28,32 @@ def options(server: Rabbit, **more: Any) -> ConnectionOptions:
     return ConnectionOptions(**(values | more))
 
 
+class Traffic:
+    """Counts a channel's traffic from now on. A frame for several messages counts once.
+
+    `frames`: its settlements and publishes. `writes`: the writes of its connection. `confirms`: the received ones.
+    """
+
+    def __init__(self, channel: Channel) -> None:
+        self.frames = self.writes = self.confirms = 0
+        connection: Any = channel._connection
+        write, flush, confirmed = connection.write, connection._flush, channel.sink.confirmed
+
+        def count_frame(data: bytes) -> None:
+            self.frames += int.from_bytes(data[1:3]) == channel.number
+            write(data)
+
+        def count_write() -> None:
+            self.writes += bool(connection._write_buffer)
+            flush()
+
+        def count_confirm(tag: int, multiple: bool, is_ack: bool) -> None:
+            self.confirms += 1
+            confirmed(tag, multiple, is_ack)
+
+        connection.write, connection._flush, channel.sink.confirmed = count_frame, count_write, count_confirm
+
+
 class Rig:
     """A supervised connection, and what happened to it."""
 
@@ -35,14 +62,18 @@ class Rig:
         self.ends: list[CloseReason] = []
         self.ups: list[ServerConnection] = []
         self.blocks: list[bool] = []
-        supervisor.listen(self._changed)
+        self._on_connected = supervisor._on_connected
+        supervisor._on_connected = self._record_connection  # type: ignore[method-assign]
         supervisor.on_blocked = lambda blocked, _: self.blocks.append(blocked)
 
-    def _changed(self, connection: ServerConnection | None, closed: CloseReason | None) -> None:
-        if connection is not None:
-            self.ups.append(connection)
-        elif closed is not None:
-            self.ends.append(closed)
+    def _record_connection(self, connection: ServerConnection) -> None:
+        self.ups.append(connection)
+        connection.ended.add_done_callback(self._record_end)
+        self._on_connected(connection)
+
+    def _record_end(self, ended: asyncio.Future[CloseReason]) -> None:
+        if not self.supervisor._is_closed:
+            self.ends.append(ended.result())
 
     @property
     def connection(self) -> ServerConnection:

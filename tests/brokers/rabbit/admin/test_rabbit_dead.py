@@ -20,8 +20,9 @@ from streamfw_rabbit import Exchange, RabbitQueue, TopologyMismatch
 from streamfw_rabbit.admin.browser import QueueBrowser, TakenMessage, browse_queue
 from streamfw_rabbit.admin.consuming_browsers import KeptQueueBrowser
 from streamfw_rabbit.admin.requeue import adopt_dead_letters
+from streamfw_rabbit.amqp.frame_parser import RawDelivery
 from streamfw_rabbit.amqp.receipts import Receipts
-from streamfw_rabbit.amqp.values import Properties, RawDelivery
+from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.errors import NotFound
 from streamfw_rabbit.settings import HIGH_DELIVERY_LIMIT
@@ -194,7 +195,7 @@ async def test_taking_over_is_tried_again(connection: RabbitConnection, rabbit: 
         assert await send(connection, *(outgoing(f"{name}.dead") for _ in range(3))) == [None] * 3
         rabbit.permit(write="^orders")  # not to the default exchange, by which they are moved
         async with member(connection, f"{name}.dead", "g") as taker:
-            confirm_channel = connection.publisher.confirm_channel
+            confirm_channel = connection.publisher._confirm_channel
             await eventually(
                 lambda: confirm_channel.channel is None, message="the server ends the channel of who may not"
             )

@@ -13,11 +13,12 @@ from pamqp import commands
 from pamqp.base import Frame
 
 from streamfw.errors import BrokerUnavailable
+from streamfw_rabbit.amqp.field_tables import SEQUENCE_HEADER
 from streamfw_rabbit.amqp.frame_reader import properties_of
 from streamfw_rabbit.amqp.receipts import NACKED, OPEN, Receipts, Returned
-from streamfw_rabbit.amqp.values import SEQUENCE_HEADER, Properties
+from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.errors import AccessRefused, ChannelGone, CloseReason, NotFound, TopologyMismatch
-from tests.brokers.rabbit.rabbit_kit import Tap, ended, publish, rig, send
+from tests.brokers.rabbit.rabbit_kit import Tap, Traffic, ended, publish, rig, send
 from tests.helpers import eventually
 from tests.services.rabbit import Rabbit
 
@@ -36,7 +37,7 @@ async def test_bodies_of_every_size_in_order(rabbit: Rabbit) -> None:
         assert tap.bodies == bodies
         assert [delivery.tag for delivery in got] == list(range(1, len(bodies) + 1))
         assert {(d.exchange, d.routing_key, d.consumer_tag, d.redelivered) for d in got} == {("", "q", "tests", False)}
-        assert tap.channel.counters.deliveries == len(bodies)
+        assert len(tap.got) == len(bodies)
 
 
 HEADERS: dict[str, Any] = {
@@ -174,14 +175,15 @@ async def test_a_thousand_publishes_are_one_write(rabbit: Rabbit) -> None:
         channel = await r.channel(confirms=True)
         told: list[int] = []
         channel.on_confirms = lambda: told.append(channel.unconfirmed)
+        traffic = Traffic(channel)
         receipts = send(channel, "q", *[b"x" * 100] * 1000)
         assert (channel.unconfirmed, channel.unconfirmed_bytes, receipts.pending_count) == (1000, 100_000, 1000)
         assert await receipts.wait() == [None] * 1000
         assert (channel.unconfirmed, channel.unconfirmed_bytes) == (0, 0)
-        assert channel.counters.publishes == 1000
-        assert channel.counters.writes == 1
+        assert traffic.frames == 1000
+        assert traffic.writes == 1
         await eventually(lambda: told[-1:] == [0])
-        assert len(told) <= channel.counters.confirms < 1000
+        assert len(told) <= traffic.confirms < 1000
         await r.left(1000)
 
 
@@ -196,7 +198,6 @@ async def test_a_return_finds_its_publish_by_our_header(rabbit: Rabbit) -> None:
             channel.publish("", key, Properties(message_id="same", raw_headers=headers), b"body", receipts, place)
         unroutable = Returned(312, "NO_ROUTE")
         assert await receipts.wait() == [None, unroutable, None, unroutable]
-        assert channel.counters.returns == 2
         assert await publish(channel, "q", b"") == [None]
         await r.left(3)
 
@@ -283,11 +284,12 @@ async def test_acks_are_one_write_a_turn(rabbit: Rabbit) -> None:
         tap = await r.consumer()
         await tap.until(100)
         channel = tap.channel
+        traffic = Traffic(channel)
         for tag in (3, 5, 7):
             assert channel.ack(tag)
         assert channel.ack(50, multiple=True)
         await channel.flush()
-        assert (channel.counters.acks, channel.counters.writes) == (4, 1)
+        assert (traffic.frames, traffic.writes) == (4, 1)
         assert channel.reject(51, requeue=False)
         assert channel.nack(60, multiple=True, requeue=False)
         assert channel.nack(61, requeue=True)
@@ -445,10 +447,11 @@ async def test_an_unknown_tag_closes_the_channel_alone(rabbit: Rabbit) -> None:
         assert (closed.kind, closed.code) == ("channel", 406)
         assert "unknown delivery tag 99" in closed.text
         assert tap.channel.closed is closed
-        # What is late is counted, not sent.
+        # What is late is not sent.
+        traffic = Traffic(tap.channel)
         assert not tap.channel.ack(1)
         assert not tap.channel.reject(2)
-        assert tap.channel.counters.late == 2
+        assert traffic.frames == 0
         assert await publish(other, "q", b"3") == [None]
         await r.left(3)
         assert r.ends == []

@@ -16,6 +16,7 @@ from pamqp import commands
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable
 from streamfw_rabbit.amqp import supervisor as module
 from streamfw_rabbit.amqp.connection import ServerConnection
+from streamfw_rabbit.amqp.frame_parser import HEARTBEAT_FRAME
 from streamfw_rabbit.amqp.receipts import OPEN, Receipts
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor
 from streamfw_rabbit.amqp.values import Properties
@@ -27,7 +28,7 @@ from streamfw_rabbit.errors import (
     error_for_close,
     is_permanent,
 )
-from tests.brokers.rabbit.rabbit_kit import Rig, ended, options, publish, rig, send
+from tests.brokers.rabbit.rabbit_kit import Rig, Traffic, ended, options, publish, rig, send
 from tests.helpers import eventually
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
@@ -62,8 +63,9 @@ async def test_closed_by_the_server(rabbit: Rabbit) -> None:
         if calling.exception() is not None:
             with pytest.raises(ChannelGone, match="320"):
                 await calling
+        traffic = Traffic(tap.channel)
         assert not tap.channel.ack(1)
-        assert tap.channel.counters.late == 1
+        assert traffic.frames == 0
         with pytest.raises(ChannelGone, match="320"):
             await first.channel()
         second = await r.supervisor.connected(10)
@@ -164,13 +166,15 @@ async def test_a_busy_connection_is_alive_to_the_library(rabbit: Rabbit, monkeyp
     async with rig(rabbit, heartbeat=1) as r:
         await r.queue()
         channel = await r.channel(confirms=True)
+        reader, fed = r.connection._protocol.reader, list[bytes]()
+        feed = reader.feed_data
+        monkeypatch.setattr(reader, "feed_data", lambda data: (fed.append(data), feed(data)))
         loop = asyncio.get_running_loop()
         end = loop.time() + 3.5
         while loop.time() < end:
             assert await publish(channel, "q", b"x") == [None]
             await asyncio.sleep(0.01)
-        protocol = r.connection._protocol
-        assert 2 <= protocol.fake_heartbeats <= 4
+        assert 2 <= sum(data is HEARTBEAT_FRAME for data in fed) <= 4
 
 
 async def test_closing_it_ourselves(rabbit: Rabbit) -> None:
@@ -336,14 +340,11 @@ async def test_an_epoch_that_is_lost_at_once_is_part_of_the_outage(
 async def refused(server: Rabbit, **more: Any) -> BrokerRefused:
     """The error of a connection that the server refuses: at once, and from then on."""
     supervisor = ConnectionSupervisor(options(server, **more))
-    told: list[object] = []
-    supervisor.listen(lambda *change: told.append(change))
     supervisor.start()
     with pytest.raises(BrokerRefused) as caught:
         await supervisor.connected(10)
     with pytest.raises(BrokerRefused):
         await supervisor.connected(10)
-    assert told == [(None, None)]
     assert supervisor.connection_count == 0
     assert supervisor.describe() == str(caught.value)
     assert server.password not in f"{caught.value!r} {supervisor.options!r}"

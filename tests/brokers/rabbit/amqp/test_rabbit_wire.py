@@ -26,10 +26,12 @@ from streamfw_rabbit.amqp import field_tables as _tables
 from streamfw_rabbit.amqp import frame_parser as _wire
 from streamfw_rabbit.amqp import frame_writer as _frames
 from streamfw_rabbit.amqp import properties as _content
+from streamfw_rabbit.amqp.field_tables import SEQUENCE_HEADER
+from streamfw_rabbit.amqp.frame_parser import RawDelivery
 from streamfw_rabbit.amqp.frame_reader import FrameReader, properties_of
 from streamfw_rabbit.amqp.frame_writer import DoesNotFit
 from streamfw_rabbit.amqp.receipts import Returned
-from streamfw_rabbit.amqp.values import SEQUENCE_HEADER, Properties, RawDelivery
+from streamfw_rabbit.amqp.values import Properties
 
 FRAME_MAX = 256
 ROOM = FRAME_MAX - 8

@@ -31,6 +31,7 @@ from tests.brokers.rabbit.rabbit_broker_kit import (
     source_of,
     version_of,
 )
+from tests.brokers.rabbit.rabbit_kit import Traffic
 from tests.helpers import PATIENCE, eventually, pumps_of
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
@@ -52,11 +53,12 @@ def channel_of(one: object) -> Channel:
 async def test_a_group_is_acknowledged_by_one_frame(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     async with member(connection, name) as taker:
+        traffic = Traffic(channel_of(taker))
         await fill(connection, name, 500)
         for _ in range(5):
             await taker.acknowledge(await taker.take(100))
         await taker.flush()
-        assert channel_of(taker).counters.acks <= 5, "fewer where the prefetch changed meanwhile"
+        assert traffic.frames <= 5, "fewer where the prefetch changed meanwhile"
         await other.left(f"{name}.shop", 0)
 
 
@@ -64,12 +66,13 @@ async def test_a_gap_holds_up_nobody_for_long(connection: RabbitConnection) -> N
     """A message that takes long is stepped over; what comes later is settled all the same, and so is it in the end."""
     source = RabbitQueue(new_name("gap"), prefetch=10)
     async with member(connection, source.name, source=source) as taker:
+        traffic = Traffic(channel_of(taker))
         await fill(connection, source.name, 100)
         slow = (await taker.take(1))[0]
         for _ in range(11):
             await taker.acknowledge(await taker.take(9))  # more only come when these are seen to be settled
         channel = channel_of(taker)
-        assert channel.counters.acks >= 90, "singly: a multiple would take the slow one along"
+        assert traffic.frames >= 90, "singly: a multiple would take the slow one along"
         await taker.acknowledge([slow])
         await taker.flush()
         assert channel.closed is None
@@ -81,16 +84,16 @@ async def test_a_gap_holds_up_nobody_for_long(connection: RabbitConnection) -> N
 async def test_after_a_gap_one_frame_is_enough_again(connection: RabbitConnection) -> None:
     name = new_name()
     async with member(connection, name) as taker:
+        traffic = Traffic(channel_of(taker))
         await fill(connection, name, 30)
         taken = await taker.take(30)
         await taker.acknowledge(taken[5:10])
-        channel = channel_of(taker)
-        assert channel.counters.acks == 0, "they are held back for a moment"
-        await eventually(lambda: channel.counters.acks == 5)
+        assert traffic.frames == 0, "they are held back for a moment"
+        await eventually(lambda: traffic.frames == 5)
         await taker.acknowledge(taken[:5])
-        before = channel.counters.acks
+        before = traffic.frames
         await taker.acknowledge(taken[10:])
-        assert channel.counters.acks == before + 1
+        assert traffic.frames == before + 1
 
 
 async def test_what_is_settled_twice_ends_no_channel(connection: RabbitConnection) -> None:
@@ -101,7 +104,6 @@ async def test_what_is_settled_twice_ends_no_channel(connection: RabbitConnectio
         await taker.acknowledge(taken)
         errors = await taker.settle(taken)
         assert [type(error) for error in errors] == [StaleDelivery] * 3
-        assert source_of(taker).stale_settlements == 3
         await taker.flush()
         assert channel_of(taker).closed is None
 
@@ -111,11 +113,12 @@ async def test_a_retry_cannot_be_settled_again(connection: RabbitConnection, sec
     """Neither while its copy is being published, nor afterwards."""
     name = new_name()
     async with member(connection, name) as taker:
+        traffic = Traffic(channel_of(taker))
         await fill(connection, name, 1)
         taken = await taker.take(1)
         assert await taker.settle(taken, Retry(3600)) == []
         assert [type(error) for error in await taker.settle(taken, second)] == [StaleDelivery]
-        await eventually(lambda: channel_of(taker).counters.acks == 1)
+        await eventually(lambda: traffic.frames == 1)
         await taker.flush()
         assert [type(error) for error in await taker.settle(taken, second)] == [StaleDelivery]
 
@@ -123,10 +126,11 @@ async def test_a_retry_cannot_be_settled_again(connection: RabbitConnection, sec
 async def test_a_retry_is_open_until_its_copy_is_stored(connection: RabbitConnection) -> None:
     name = new_name()
     async with member(connection, name) as taker:
+        traffic = Traffic(channel_of(taker))
         await fill(connection, name, 1)
         assert await taker.settle(await taker.take(1), Retry(3600)) == []
         assert taker.source.gauges()["open"] == 1
-        await eventually(lambda: channel_of(taker).counters.acks == 1)
+        await eventually(lambda: traffic.frames == 1)
         assert taker.source.gauges()["open"] == 0
 
 

@@ -165,7 +165,7 @@ async def test_order_holds_over_the_window(rabbit: Rabbit) -> None:
     ):
         bodies = [b"%04d" % n + bytes(n % 5 * 300) for n in range(300)]
         assert await send(connection, *(outgoing(name, body, key="one") for body in bodies)) == [None] * 300
-        confirm_channel = connection.publisher.confirm_channel
+        confirm_channel = connection.publisher._confirm_channel
         assert confirm_channel.channel is not None
         assert confirm_channel.channel.unconfirmed == 0
         taken = await taker.take(300)
@@ -179,7 +179,7 @@ async def test_never_more_under_way_than_the_window(rabbit: Rabbit) -> None:
         connected(rabbit, window=10, window_bytes=5000) as connection,
         member(connection, name) as taker,
     ):
-        confirm_channel = connection.publisher.confirm_channel
+        confirm_channel = connection.publisher._confirm_channel
         seen: list[tuple[int, int]] = []
         stop = asyncio.Event()
 
@@ -248,7 +248,7 @@ async def test_a_publish_that_is_cancelled_holds_up_nobody(rabbit: Rabbit) -> No
         assert await send(connection, outgoing(name, b"0")) == [None]
         proxy.black_hole()
         calls = [asyncio.create_task(send(connection, outgoing(name, b"%d" % n))) for n in range(1, 8)]
-        confirm_channel = connection.publisher.confirm_channel
+        confirm_channel = connection.publisher._confirm_channel
         await eventually(lambda: confirm_channel.channel is not None and confirm_channel.channel.unconfirmed == 1)
         await asyncio.sleep(0)
         calls[1].cancel()  # waits for room
@@ -263,7 +263,7 @@ async def test_a_publish_that_is_cancelled_holds_up_nobody(rabbit: Rabbit) -> No
 
 async def test_what_is_cancelled_or_late_keeps_nothing_of_what_was_answered(connection: RabbitConnection) -> None:
     """Receipts are watched over until they have their answers, not until those before them have."""
-    name, confirm_channel = new_name(), connection.publisher.confirm_channel
+    name, confirm_channel = new_name(), connection.publisher._confirm_channel
     async with member(connection, name, prefetch=1):
         assert await send(connection, outgoing(name)) == [None]
         calls = [asyncio.create_task(send(connection, *(outgoing(name) for _ in range(n)))) for n in (1, 1, 3, 1)]
@@ -271,15 +271,15 @@ async def test_what_is_cancelled_or_late_keeps_nothing_of_what_was_answered(conn
         for call in calls:
             call.cancel()
         await asyncio.wait(calls)
-        await eventually(lambda: not confirm_channel.watched_count)
+        await eventually(lambda: not confirm_channel._deadlines)
         late = Receipts(1)
         confirm_channel.expire_at(late, asyncio.get_running_loop().time() + 600)
         for _ in range(3):
             await asyncio.gather(*(send(connection, outgoing(name)) for _ in range(1000)))
-        await eventually(lambda: confirm_channel.watched_count <= 1000)
+        await eventually(lambda: len(confirm_channel._deadlines) <= 1000)
         assert late.results == [OPEN]
         late.set_result(0, None)
-        await eventually(lambda: not confirm_channel.watched_count)
+        await eventually(lambda: not confirm_channel._deadlines)
 
 
 # ---------------------------------------------------------------------- a server that is away, or takes nothing
@@ -297,7 +297,7 @@ async def test_a_connection_that_is_cut_with_answers_out(rabbit: Rabbit) -> None
         assert await send(connection, outgoing(name, b"before")) == [None]
         proxy.black_hole()
         sending = asyncio.create_task(send(connection, outgoing(name, b"under way")))
-        confirm_channel = connection.publisher.confirm_channel
+        confirm_channel = connection.publisher._confirm_channel
         await eventually(lambda: confirm_channel.channel is not None and confirm_channel.channel.unconfirmed == 1)
         proxy.cut()
         assert await sending == [OutcomeUnknown]
@@ -438,11 +438,11 @@ async def test_publishing_ends_with_the_connection(rabbit: Rabbit) -> None:
 
 async def test_a_turn_that_comes_after_the_time_limit_is_no_rejection(rabbit, monkeypatch):
     async with connected(rabbit, publish_timeout=0.1) as connection, member(connection, "orders"):
-        confirming = connection.publisher.confirm_channel
+        confirming = connection.publisher._confirm_channel
         channel = await connection.publishing.channel(confirms=True)
 
         async def late(size, deadline):
-            await eventually(lambda: not confirming.watched_count)
+            await eventually(lambda: not confirming._deadlines)
             return channel
 
         monkeypatch.setattr(confirming, "_wait_until_ready", late)
