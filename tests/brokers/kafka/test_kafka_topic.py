@@ -413,8 +413,7 @@ async def test_what_was_deleted_before_it_was_read_is_told_and_skipped(
         await one.expect_nothing(0.3)  # it is full; the next are not fetched before there is room
         await fill(kafka, name, [bytes(900_000)] * 3, partition=0)  # nor are they read ahead by the client
         await one.acknowledge(taken)
-        source: Any = one.source
-        assert source._reader._out_of_range.jump_count == 1
+        assert caplog.text.count("are gone") == 1
     assert "offsets 2 to 4 of" in caplog.text and "are gone" in caplog.text
 
 

@@ -137,17 +137,20 @@ async def test_many_make_the_same_topic_at_once(kafka: Kafka) -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("options", "arguments", "said"),
     [
-        ({"replication": 3}, "INVALID_REPLICATION_FACTOR, error 38); set replication="),
-        ({"partitions": 0}, "INVALID_PARTITIONS, error 37); set partitions="),
-        ({"config": {"max.message.bytes": "many"}}, "INVALID_CONFIG, error 40); check the topic's configuration"),
+        ({"replication": 3}, {}, "INVALID_REPLICATION_FACTOR, error 38); set replication="),
+        ({}, {"partitions": 0}, "INVALID_PARTITIONS, error 37); set partitions="),
+        ({}, {"config": {"max.message.bytes": "many"}}, "INVALID_CONFIG, error 40); check the topic's configuration"),
     ],
 )
-async def test_a_topic_that_cannot_be_made(topics: Cluster, wrong: dict[str, Any], said: str) -> None:
+async def test_a_topic_that_cannot_be_made(
+    kafka: Kafka, options: dict[str, Any], arguments: dict[str, Any], said: str
+) -> None:
     name = new_name()
-    with pytest.raises(BrokerRefused) as caught:
-        await topics.create_topic(name, **wrong)
+    async with desk(kafka.url, **options) as it:
+        with pytest.raises(BrokerRefused) as caught:
+            await it.cluster.create_topic(name, **arguments)
     assert str(caught.value).startswith(f"Kafka: creating topic {name!r}: ")
     assert said in str(caught.value)
 

@@ -49,16 +49,15 @@ async def test_the_partitions_of_a_source(kafka: Kafka) -> None:
         assert isinstance(source, KafkaSource)
         begun = time.time()
         taken = await one.take(20)
-        await eventually(lambda: all(part.blocking == 0 for part in source.partitions()))
+        first, second = (source.membership.partitions[TopicPartition(name, number)] for number in range(2))
+        await eventually(lambda: first.blocking_offset == second.blocking_offset == 0)
         await source.settle([Settlement(each, ACK) for each in taken if offsets([each]) != [(1, 4)]])
-        await eventually(lambda: [part.committed for part in source.partitions()] == [10, 4])
-        await eventually(lambda: source.partitions()[1].since)
-        first, second = source.partitions()
-        assert (first.topic, first.partition, first.mark, first.read_to, first.open) == (name, 0, 10, 10, 0)
-        assert (first.blocking, first.since, first.end, first.lag) == (None, None, 10, 0)
-        assert (second.mark, second.read_to, second.open, second.blocking) == (4, 10, 1, 4)
-        assert (second.end, second.lag) == (10, 6)
-        assert second.since is not None and begun <= second.since <= time.time()
+        await eventually(lambda: (first.committed, second.committed) == (10, 4))
+        assert (first.watermark.position, first.watermark.end, first.watermark.open) == (10, 10, 0)
+        assert (second.watermark.position, second.watermark.end, second.watermark.open) == (4, 10, 1)
+        assert (first.blocking_offset, second.blocking_offset) == (-1, 4)
+        assert (source.monitor.end_of(first.tp), source.monitor.end_of(second.tp)) == (10, 10)
+        assert begun <= second.blocking_since <= time.time()
         assert source.gauges() == {"lag": 6, "open": 1, "partitions": 2}
         assert source.health().detail == "2 partitions, lag 6"
 
@@ -216,5 +215,6 @@ async def test_chosen_partitions_have_a_status_too(kafka: Kafka) -> None:
     async with member(kafka, Topic(name, partitions=[1, 3]), new_name("group")) as one:
         source: Any = one.source
         await one.take(10)
-        await eventually(lambda: [(part.partition, part.blocking) for part in source.partitions()] == [(1, 0), (3, 0)])
+        owned = source.membership.partitions
+        await eventually(lambda: {tp.partition: part.blocking_offset for tp, part in owned.items()} == {1: 0, 3: 0})
         await eventually(lambda: source.health().ok and source.health().detail == "2 partitions, lag 10")

@@ -478,8 +478,9 @@ async def test_one_message_that_never_ends_blocks_its_partition_and_is_named(
         count = len(one.done)
         assert 29 <= count < 60
         await one.unhealthy(f"{name}-0 is full behind offset 0 (1 open)")
-        (status,) = one.source.partitions()
-        assert (status.mark, status.blocking, status.open, status.lag) == (0, 0, 1, 100)
+        (partition,) = one.source.membership.partitions.values()
+        assert (partition.watermark.position, partition.blocking_offset) == (0, 0)
+        assert one.source.gauges() == {"lag": 100, "open": 1, "partitions": 1}
         await eventually(lambda: warnings_of(caplog, "is not read on"))
         looked = one.source.monitor.clock + 1.0
         await eventually(lambda: one.source.monitor.clock > looked)

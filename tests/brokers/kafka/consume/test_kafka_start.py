@@ -82,7 +82,7 @@ async def test_offsets_that_are_not_there_become_the_nearest(kafka: Kafka, caplo
         assert offsets(await one.take(3)) == [(0, 2), (0, 3), (0, 4)]
         await fill(kafka, name, [b"new"], partition=1)
         assert offsets(await one.take(1)) == [(1, 5)]
-        assert one.source._reader._out_of_range.jump_count == 0  # type: ignore[attr-defined]
+        assert "are gone" not in caplog.text and "reading it again" not in caplog.text
     assert "1000" in caplog.text and "ends at 5" in caplog.text
 
 

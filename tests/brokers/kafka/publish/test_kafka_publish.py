@@ -526,10 +526,10 @@ async def test_a_wrong_password_is_an_answer(kafka: Kafka) -> None:
 async def test_numbers_that_the_server_does_not_expect_are_begun_anew(kafka: Kafka, it: Desk, topic: str) -> None:
     assert await it.publish(topic, b"1", key="k") == ()
     (queue,) = [queue for queue in queues(it, topic) if queue.sequence]
-    before = it.publisher._sender._identity  # type: ignore[union-attr]
+    before = it.publisher._sender._identity
     queue.sequence += 5
     assert await it.publish(topic, b"2", b"3", key="k") == ()
-    assert it.publisher._sender._identity != before  # type: ignore[union-attr]
+    assert it.publisher._sender._identity != before
     assert queue.sequence == 2
     assert bodies(await read(kafka, topic)) == [b"1", b"2", b"3"]
 
@@ -548,7 +548,6 @@ async def test_a_doubtful_batch_that_the_server_does_not_know_stays_unknown(
 async def test_a_sequence_number_wraps_as_the_protocol_has_it(kafka: Kafka, it: Desk, topic: str) -> None:
     assert await it.publish(topic, b"warm", key="k") == ()
     sender = it.publisher._sender
-    assert sender is not None
     identity = sender._identity
     number, queue = next((n, queue) for n, queue in enumerate(queues(it, topic)) if not queue.sequence)
     queue.identity, queue.sequence = identity, 2**31 - 2  # a partition's first number may be any
@@ -682,7 +681,6 @@ class Chaos:
 
     def _lose_numbers(self) -> None:
         sender = self._it.publisher._sender
-        assert sender is not None
         if self._chance.random() < 0.5:
             sender.start_next_epoch()
         else:
@@ -925,7 +923,6 @@ async def test_a_partition_that_took_nothing_for_a_while_gets_records_again(kafk
     async with desk(kafka.url) as it:
         assert await it.publish(topic, b"1") == ()
         known = it.publisher._known_topics[topic]
-        assert it.publisher._sender is not None
         for queue in known.queues[1:]:
             queue.backoff, queue.is_active = 1.0, True  # as after a batch that expired
             it.publisher._sender._active_queues[queue] = None
@@ -978,7 +975,6 @@ async def test_a_cancelled_publish_leaves_nothing_behind(kafka: Kafka, it: Desk,
         assert all(isinstance(end, asyncio.CancelledError) or end == () for end in ended)
     assert await it.publish(topic, b"last", key="k") == ()
     sender = it.publisher._sender
-    assert sender is not None
     assert not sender._active_queues
     assert asyncio.all_tasks() <= before
     texts = bodies(await read(kafka, topic))
