@@ -57,7 +57,7 @@ class Traffic:
         while True:
             for delivery in await taker.poll(0.5):
                 assert isinstance(delivery, RabbitDelivery)
-                self.fresh[int(delivery.body)] += not delivery.redelivered
+                self.fresh[int(delivery.body)] += not delivery.raw.redelivered
                 if not await taker.source.settle([Settlement(delivery, ACK)]):
                     self.handled[int(delivery.body)] += 1
 

@@ -32,7 +32,7 @@ ROOT = Path(__file__).parents[3]
 VALUE = "…"  # in the place of each value of an f-string
 STATEMENT = re.compile(r"\b(select .* from|insert into|redis\.call|coalesce\(|pg_catalog\.)", re.DOTALL)
 # Classes of other libraries, of examples, and those that only their own `repr` names.
-OTHER_CLASSES = {"AliasChoices", "Depends", "FastAPI", "Order", "Shop", "Part", "Reading"}
+OTHER_CLASSES = {"AliasChoices", "Depends", "FastAPI", "Order", "Shop", "RawDelivery", "Part", "Reading"}
 
 
 @cache

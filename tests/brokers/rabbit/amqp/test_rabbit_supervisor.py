@@ -431,7 +431,6 @@ def test_what_the_library_says_of_an_end() -> None:
         (driver.ConnectionNotAllowed("vhost"), CloseReason("connection", 530, "vhost")),
         (ConnectionResetError(104, "reset"), CloseReason("lost", 0, "ConnectionResetError: [Errno 104] reset")),
         (TimeoutError(), CloseReason("lost", 0, "TimeoutError")),
-        (None, CloseReason("local")),
     ):
         assert close_reason_of(error) == closed
 

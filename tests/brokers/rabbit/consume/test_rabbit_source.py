@@ -185,7 +185,7 @@ async def test_foreign_messages(connection: RabbitConnection, other: Raw) -> Non
         first, second = await taker.take(2)
         assert isinstance(first, RabbitDelivery)
         assert (first.key, first.message_id, first.timestamp) == ("orders.created", "", 0.0)
-        assert (first.exchange, first.routing_key, first.redelivered) == (exchange, "orders.created", False)
+        assert (first.exchange, first.routing_key, first.raw.redelivered) == (exchange, "orders.created", False)
         assert dict(first.headers.pairs) == {"n": b"42", "nested": b'{"a":[1]}'}
         assert (first.properties.app_id, first.properties.headers["n"]) == ("billing", 42)
         assert (second.message_id, second.content_type) == ("theirs", "text/plain")

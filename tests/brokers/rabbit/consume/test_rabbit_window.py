@@ -173,7 +173,7 @@ async def test_a_quick_consumer_grows_and_loses_nothing(connection: RabbitConnec
             chunk = await taker.take(1)
             chunk += await taker.poll(0.2, 500)
             got += [int(delivery.body) for delivery in chunk]
-            assert not any(delivery.redelivered for delivery in chunk if isinstance(delivery, RabbitDelivery))
+            assert not any(delivery.raw.redelivered for delivery in chunk if isinstance(delivery, RabbitDelivery))
             await taker.acknowledge(chunk)
         assert got == list(range(3000)), "in order, over every change"
         assert source_of(taker)._window.size >= 128
