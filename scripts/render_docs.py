@@ -20,7 +20,7 @@ import typer
 
 from streamfw import App, Limit, Message, Shared, every, subscriber
 from streamfw.administration.differences import USUAL_BEHAVIOUR, differences, supported_calls
-from streamfw.broker import Broker, Exemption, Order, Subscription
+from streamfw.broker import PROMISES, Broker, Exemption, Order, Subscription
 from streamfw.cli.commands import make_program
 from streamfw.config.settings import Settings, SubscriberSettings
 from streamfw.contracts.limits import RateStore
@@ -31,7 +31,7 @@ from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.tracked import TrackedStore
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.memory.broker import MemoryBroker
-from streamfw.observe.promises import PROMISES, exceptions_of, exemptions_for, title_of
+from streamfw.observe.promises import exceptions_of, exemptions_for, title_of
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.settings import Settings as KafkaSettings
 from streamfw_mysql import MySqlBroker

@@ -4,32 +4,24 @@
 example.
 """
 
+from streamfw.contracts.administration import DeadLetters, QueueStatus
 from streamfw.contracts.broker import (
-    PROMISES,
     REPLY_PREFIX,
     Broker,
     Capabilities,
     Connection,
-    DeadLetters,
-    Delivery,
-    Exemption,
     Health,
-    NamesQueue,
-    Order,
     Position,
-    PumpControl,
-    QueueStatus,
-    Route,
-    Routed,
     Settlement,
     Source,
     SourceState,
-    Subscription,
-    UnitOfWork,
-    Waiting,
 )
 from streamfw.contracts.preflight import Preflight
+from streamfw.contracts.promises import PROMISES, Exemption
 from streamfw.contracts.source_facts import SourceFacts
+from streamfw.contracts.store.transactions import UnitOfWork
+from streamfw.contracts.subscription import NamesQueue, Order, PumpControl, Route, Routed, Subscription, Waiting
+from streamfw.message.delivery import Delivery
 
 __all__ = [
     "PROMISES",

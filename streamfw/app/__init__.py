@@ -3,6 +3,8 @@
 A *late broker* was unreachable at the start of a run, which has gone on without it.
 """
 
-from .application import App, AppHealth
+from streamfw.observe.health import AppHealth
+
+from .application import App
 
 __all__ = ["App", "AppHealth"]

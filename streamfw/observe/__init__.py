@@ -5,7 +5,8 @@ them if you need them.
 """
 
 from .logs import JsonFormatter, TextFormatter, configure_logging
-from .metrics import Distribution, Metric
+from .metrics import Metric
+from .snapshot import Distribution
 from .tracing import BrokerFacts, SubscriberFacts, Tracer
 
 __all__ = [

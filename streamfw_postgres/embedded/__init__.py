@@ -4,6 +4,7 @@ Functions that wait are *steps*: generators that yield the seconds to wait, so t
 run them. See `steps`.
 """
 
-from .connecting import EmbeddedError, EmbeddedServer, embedded
+from .connecting import EmbeddedServer, embedded
+from .steps import EmbeddedError
 
 __all__ = ["EmbeddedError", "EmbeddedServer", "embedded"]

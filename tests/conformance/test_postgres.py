@@ -6,8 +6,8 @@ import pytest
 
 from streamfw.broker import Broker
 from streamfw.testing.conformance import BrokerConformance
+from streamfw.vocabulary.queue_table import Form
 from streamfw_postgres import PostgresBroker
-from streamfw_postgres.queue import Form
 from tests.services.pgbouncer import pgbouncer
 from tests.services.postgres import Postgres
 

@@ -14,13 +14,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from streamfw.broker import Broker, Delivery, Settlement, Subscription
+from streamfw.broker import PROMISES, Broker, Delivery, Settlement, Subscription
 from streamfw.errors import BrokerClosed, PublishError, Rejected, SettleError
 from streamfw.memory import broker as memory
 from streamfw.memory.broker import MemoryBroker, MemoryConnection, MemorySource
 from streamfw.memory.store import MemoryQueue, MemoryStore, StoredMessage
 from streamfw.message import Headers, Outgoing
-from streamfw.observe.promises import PROMISES
 from streamfw.outcome import ACK, RELEASE, DeadLetter, Retry
 from streamfw.testing.conformance import BrokerConformance, PromiseConformance
 

@@ -16,8 +16,8 @@ import msgspec
 from streamfw import App, Attempt, Message, PublishError, subscriber
 from streamfw.errors import OutcomeUnknown
 from streamfw.message import new_message_id
+from streamfw.vocabulary.queue_table import Form
 from streamfw_postgres import PostgresBroker
-from streamfw_postgres.queue import Form
 from tests.faults.ledger import Ledger, Verdict, judge, recorded
 from tests.faults.outages import locked_table
 from tests.faults.pace import Pace

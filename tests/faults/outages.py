@@ -16,8 +16,8 @@ import asyncpg
 from streamfw import App, Message, PublishError, subscriber
 from streamfw.errors import OutcomeUnknown
 from streamfw.message import new_message_id
+from streamfw.vocabulary.queue_table import Form
 from streamfw_postgres import PostgresBroker, Transaction
-from streamfw_postgres.queue import Form
 from tests.helpers import eventually, worked_off
 from tests.services.postgres import OwnPostgres
 

@@ -4,8 +4,8 @@ import asyncio
 import sys
 
 from streamfw import App, subscriber
+from streamfw.vocabulary.queue_table import Form
 from streamfw_postgres import PostgresBroker
-from streamfw_postgres.queue import Form
 
 
 def main(url: str, form: Form) -> None:

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from streamfw_postgres.queue import Form
+from streamfw.vocabulary.queue_table import Form
 from tests.faults.chores import chores_run
 from tests.faults.cuts import cut_run
 from tests.faults.exactly_once import Effects, exactly_once_run

@@ -2,9 +2,9 @@
 
 import json
 
+from streamfw.brokerkit.migration_files import Migration
 from streamfw_postgres import broker, offsets
 from streamfw_postgres.schema import migrations
-from streamfw_postgres.schema.migrations import Migration
 
 if hasattr(migrations, "MigrationSeries"):
     MigrationSeries, migration_sql = migrations.MigrationSeries, migrations.migration_sql

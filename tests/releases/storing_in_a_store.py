@@ -195,7 +195,8 @@ async def pauses(store, url):
     try:
         from streamfw.app.pausing import pause_groups, pause_of, resume_groups  # their place until 0.10
     except ImportError:
-        from streamfw.administration.pausing import pause_groups, pause_of, resume_groups
+        from streamfw.administration.pausing import pause_groups, resume_groups
+        from streamfw.brokerkit.pauses import pause_of
 
     handled = []
 

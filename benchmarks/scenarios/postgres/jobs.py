@@ -15,9 +15,9 @@ from benchmarks.common.tally import Tally
 from benchmarks.harness import Sample, Window
 from streamfw import App
 from streamfw.message import Outgoing, new_message_id
+from streamfw.vocabulary.queue_table import Form
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.consume.statements import ABOVE_ALL_PRIORITIES
-from streamfw_postgres.queue import Form
 from streamfw_postgres.rowlock.statements import LockStatements
 
 WARM = 100  # messages before the window opens: statements are prepared, pages and plans are cached

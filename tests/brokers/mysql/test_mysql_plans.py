@@ -3,7 +3,7 @@
 import pytest
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.leases.rows import Claim
+from streamfw.contracts.leases import Claim
 from streamfw_mysql import MySqlBroker, QueueTable
 from tests.helpers import eventually
 

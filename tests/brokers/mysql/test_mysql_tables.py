@@ -10,7 +10,7 @@ import pytest
 from streamfw import App, Backoff, DeadLetter, Message, subscriber
 from streamfw.administration import Administration
 from streamfw.broker import Subscription
-from streamfw.brokerkit.leases.rows import Claim
+from streamfw.contracts.leases import Claim
 from streamfw.errors import BrokerRefused, Rejected
 from streamfw_mysql import MySqlBroker, QueueTable
 from tests.helpers import eventually

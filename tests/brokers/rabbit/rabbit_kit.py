@@ -6,9 +6,11 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from streamfw_rabbit.amqp.channel import Channel
+from streamfw_rabbit.amqp.connecting import ConnectionOptions
+from streamfw_rabbit.amqp.connection import ServerConnection
 from streamfw_rabbit.amqp.frame_parser import RawDelivery
 from streamfw_rabbit.amqp.receipts import PublishResult, Receipts
-from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor, ServerConnection
+from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.errors import CloseReason
 from tests.helpers import PATIENCE, eventually

@@ -7,7 +7,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from streamfw.brokerkit.leases.renewal import Renewer
-from streamfw.brokerkit.leases.rows import Claim, OpenRows
+from streamfw.brokerkit.leases.rows import OpenRows
+from streamfw.contracts.leases import Claim
 from streamfw.contracts.supervisor import Supervisor
 from tests.helpers import eventually
 

@@ -14,8 +14,9 @@ from streamfw.config import brokers as config_module
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.reading import load, read
 from streamfw.errors import ConfigError
-from streamfw.errors.option_errors import WrongOptions, near
+from streamfw.errors.option_errors import WrongOptions
 from streamfw.memory.broker import MemoryBroker
+from streamfw.util.suggestions import near
 
 Write = Callable[[str], Path]
 

@@ -22,8 +22,9 @@ from streamfw.contracts.worker_state import WorkerState
 from streamfw.engine.runtime.handler_transaction import TransactionLayer
 from streamfw.engine.runtime.offload.child import Setup
 from streamfw.errors import LeaseLost, Rejected
+from streamfw.errors.passwords import without_passwords
 from streamfw.observe import JsonFormatter, TextFormatter, configure_logging
-from streamfw.observe.logs import SubscriberLog, without_passwords
+from streamfw.observe.logs import SubscriberLog
 from streamfw.outcome import Ack
 from streamfw.outcome.policy import Policy
 from tests.helpers import eventually, pumps_of

@@ -13,6 +13,7 @@ import pytest
 from streamfw import App, Broadcast, Message, subscriber
 from streamfw.administration import Administration, pausing
 from streamfw.administration.depths import Place, read_depths
+from streamfw.brokerkit.pauses import pause_of
 from streamfw.brokerkit.sql import connection as sql_connection
 from streamfw.engine.listening import hub
 from streamfw.errors import BrokerRefused, MessagesMissed, Unroutable
@@ -215,7 +216,7 @@ async def test_a_stored_pause_of_a_handler_collects_nothing(new_app, name):
 
     subscription = new_app(note).build().subscribers[0].subscription
     async with new_app().running() as app:
-        pause = pausing.pause_of(subscription, "default", app.broker())
+        pause = pause_of(subscription, "default", app.broker())
         await pausing.pause_groups(app.connection(), groups={pause: subscription})
         await app.publish(name, 1)
         assert await stored(app, name) == []

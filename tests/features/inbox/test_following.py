@@ -7,9 +7,10 @@ from unittest.mock import AsyncMock
 import pytest
 
 from streamfw import Message
+from streamfw.contracts.following import Followable
 from streamfw.contracts.store.marks import MarkId
 from streamfw.errors import BrokerRefused
-from streamfw.inbox.following import Followable, Follower
+from streamfw.inbox.following import Follower
 from tests.virtual_time import elapsed, in_virtual_time
 
 from .rig import message

@@ -18,8 +18,8 @@ from streamfw.errors import Blocked, BrokerRefused, BrokerUnavailable, Rejected,
 from streamfw.errors.publishes import lacks_right, with_cause
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.message import SEND_HEADER, STAMP_HEADER, Headers
+from streamfw.observe.outbox_queues import destination_of
 from streamfw.outbox import Outbox, leftovers, refusals, relay, set_aside_queues
-from streamfw.outbox.outbox import destination_of
 from streamfw.outbox.routing import RowRouter
 from streamfw_kafka import KafkaBroker
 from streamfw_mysql import MySqlBroker

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from streamfw.brokerkit.leases.rows import Claim
+from streamfw.contracts.leases import Claim
 from tests.features.rows.rows_kit import Rows, database_for
 
 pytestmark = [pytest.mark.postgres, pytest.mark.usefixtures("migrated")]

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from streamfw.brokerkit.leases.rows import Claim
+from streamfw.contracts.leases import Claim
 from streamfw.errors import LeaseLost
 from streamfw.outcome import Retry
 from streamfw.testing.conformance._kit import bodies

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from streamfw.broker import Settlement
-from streamfw.brokerkit.leases.rows import Claim
+from streamfw.contracts.leases import Claim
 from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerRefused, LeaseLost
 from streamfw.outcome import ACK, RELEASE, DeadLetter, Retry

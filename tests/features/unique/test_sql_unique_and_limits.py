@@ -9,8 +9,8 @@ import pytest
 
 from streamfw import App, current_transaction, subscriber
 from streamfw.broker import Settlement, Subscription
-from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.sql.unique import sweep_keys
+from streamfw.contracts.leases import Claim
 from streamfw.errors import BrokerRefused, Duplicate, Unavailable
 from streamfw.outcome import ACK
 from streamfw_mysql import MySqlBroker, Queue, migrate

@@ -32,6 +32,7 @@ from streamfw import (
 )
 from streamfw.administration import pausing
 from streamfw.brokerkit.leases.term import term_of
+from streamfw.brokerkit.pauses import pause_of
 from streamfw.contracts.store.pauses import PauseStore
 from streamfw.inbox import Inbox
 from streamfw.jobs import Finished, Jobs
@@ -450,7 +451,7 @@ class Service:
         if keeper is None or not built.brokers[keeper].offers(PauseStore):
             return False
         change = pausing.pause_groups if order == "pause" else pausing.resume_groups
-        pause = pausing.pause_of(one.subscription, one.broker, built.brokers[one.broker])
+        pause = pause_of(one.subscription, one.broker, built.brokers[one.broker])
         await change(self.app.connection(keeper), {pause: one.subscription})
         while (one.paused, one.pump.state == "stopped") != (order == "pause",) * 2:  # noqa: ASYNC110
             await asyncio.sleep(0.1)

@@ -3,7 +3,8 @@
 import pytest
 
 from streamfw import Limit, Publisher
-from streamfw.observe.promises import PROMISES, exceptions_of
+from streamfw.broker import PROMISES
+from streamfw.observe.promises import exceptions_of
 from streamfw.testing.conformance._cell import subscription_of
 
 from . import test_crashes, test_order, test_outcomes, test_promises, test_sharing, test_waiting  # noqa: F401, they fill NAMED

@@ -14,8 +14,9 @@ from streamfw.errors import BrokerUnavailable, Unavailable
 from streamfw_kafka.consume import commit_limits
 from streamfw_kafka.consume.membership import MemberPhase, Membership
 from streamfw_kafka.consume.partition import OwnedPartition, delivery_factory
-from streamfw_kafka.consume.retry_topic import ATTEMPT, NOT_BEFORE, LongDelayRewriter, WaitingRetries
+from streamfw_kafka.consume.retry_topic import ATTEMPT, LongDelayRewriter, WaitingRetries
 from streamfw_kafka.protocol.attempts import AttemptState
+from streamfw_kafka.protocol.records import NOT_BEFORE
 from streamfw_kafka.settings import parse_settings
 from tests.helpers import PATIENCE
 

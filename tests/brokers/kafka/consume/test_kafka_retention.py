@@ -14,7 +14,8 @@ from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
 from streamfw_kafka import Topic
 from streamfw_kafka.consume.partition import OwnedPartition
-from streamfw_kafka.consume.retry_topic import ATTEMPT, NOT_BEFORE
+from streamfw_kafka.consume.retry_topic import ATTEMPT
+from streamfw_kafka.protocol.records import NOT_BEFORE
 from streamfw_postgres import PostgresBroker
 from tests.brokers.kafka.consume.test_kafka_retry import configure
 from tests.brokers.kafka.kafka_apps import app_of, broker_of, committed, fill, filled, member, numbers, source_of, topic

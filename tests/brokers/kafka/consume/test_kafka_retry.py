@@ -24,8 +24,8 @@ from streamfw.message import (
     TRACEBACK,
 )
 from streamfw_kafka import Topic
-from streamfw_kafka.consume.retry_topic import ATTEMPT, NOT_BEFORE, PUBLISHED, WaitingRetries
-from streamfw_kafka.protocol.records import MESSAGE_ID
+from streamfw_kafka.consume.retry_topic import ATTEMPT, PUBLISHED, WaitingRetries
+from streamfw_kafka.protocol.records import MESSAGE_ID, NOT_BEFORE
 from tests.brokers.kafka.kafka_apps import (
     GROUP,
     all_committed,

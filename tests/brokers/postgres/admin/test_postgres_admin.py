@@ -10,9 +10,9 @@ from streamfw.administration import Administration
 from streamfw.errors import NotPutBack
 from streamfw.message import ERROR, ORIGIN, ORIGIN_GROUP, Headers
 from streamfw.outcome import ACK, DeadLetter, Retry
+from streamfw.vocabulary.queue_table import Form
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.consume import depth
-from streamfw_postgres.queue import Form
 from streamfw_postgres.schema.queues import QUEUES
 from tests.brokers.postgres.postgres_kit import Kit, bodies, fetch, kit, outgoing, settle
 from tests.helpers import BEFORE_TIMERS, eventually

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import asyncpg
 import pytest
 
-from streamfw.brokerkit.leases.rows import Claim
+from streamfw.contracts.leases import Claim
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerUnavailable
 from streamfw_postgres.consume.batching import (

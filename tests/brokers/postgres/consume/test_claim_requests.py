@@ -8,7 +8,8 @@ from unittest.mock import DEFAULT, AsyncMock, Mock, call
 
 import pytest
 
-from streamfw.brokerkit.leases.rows import Claim, OpenRows
+from streamfw.brokerkit.leases.rows import OpenRows
+from streamfw.contracts.leases import Claim
 from streamfw.contracts.supervisor import Supervisor
 from streamfw_postgres.consume.batching import MAX_ACK_DELAY, BatchedQueue, StatementBatcher
 from streamfw_postgres.consume.claim_requests import ClaimRequest

@@ -9,9 +9,9 @@ import pytest
 
 from streamfw import App, Message, Retry, subscriber
 from streamfw.errors import Unavailable
+from streamfw.vocabulary.queue_table import Form
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.consume.claiming import Claimer
-from streamfw_postgres.queue import Form
 from tests.brokers.postgres.postgres_kit import kit
 from tests.helpers import eventually
 from tests.services.postgres import Postgres

@@ -10,9 +10,9 @@ import pytest
 from streamfw import App, Limit, subscriber
 from streamfw.broker import Subscription
 from streamfw.engine.limits.limiter import Limiter
+from streamfw.vocabulary.queue_table import Form
 from streamfw_postgres import PostgresBroker, Queue
 from streamfw_postgres.consume.reader import QueueSource
-from streamfw_postgres.queue import Form
 from tests.brokers.postgres.postgres_kit import Handing, Kit, abandon, bodies, fetch, kit
 from tests.helpers import BEFORE_TIMERS, eventually
 from tests.services.postgres import Postgres

@@ -24,10 +24,10 @@ from streamfw.errors import BrokerRefused, PublishError
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.embedded import binaries
 from streamfw_postgres.embedded.binaries import Account, unprivileged_account
-from streamfw_postgres.embedded.connecting import EmbeddedError, EmbeddedServer, embedded
+from streamfw_postgres.embedded.connecting import EmbeddedServer, embedded
 from streamfw_postgres.embedded.server import PostgresServer, ServerState
 from streamfw_postgres.embedded.sharing import ServerUser
-from streamfw_postgres.embedded.steps import Steps, open_lock_file, run, try_lock
+from streamfw_postgres.embedded.steps import EmbeddedError, Steps, open_lock_file, run, try_lock
 from tests.helpers import eventually
 from tests.services.postgres import crash_server, free_port
 

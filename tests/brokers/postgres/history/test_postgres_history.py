@@ -7,9 +7,9 @@ import pytest
 
 from streamfw import App, DeadLetter, Drop, Message, Retry, subscriber
 from streamfw.administration import MessageHistory
+from streamfw.vocabulary.queue_table import Form
 from streamfw_postgres import PostgresBroker, Queue
 from streamfw_postgres.connection import PostgresConnection
-from streamfw_postgres.queue import Form
 from tests.helpers import eventually
 from tests.services.postgres import Postgres
 

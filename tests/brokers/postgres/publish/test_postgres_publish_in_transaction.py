@@ -7,8 +7,8 @@ import pytest
 
 from streamfw import App, Backoff, Message, outside_transaction, subscriber
 from streamfw.errors import Rejected, TooLarge
+from streamfw.vocabulary.queue_table import Form
 from streamfw_postgres import PostgresBroker, Transaction
-from streamfw_postgres.queue import Form
 from tests.helpers import PATIENCE, eventually
 from tests.services.postgres import Postgres
 

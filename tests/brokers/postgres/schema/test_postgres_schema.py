@@ -10,12 +10,13 @@ import pytest
 
 from streamfw.administration import Administration
 from streamfw.broker import Settlement, Subscription
+from streamfw.brokerkit.migration_files import Migration
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.outcome import DeadLetter
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.connection import PostgresConnection
 from streamfw_postgres.schema import migrations as book
-from streamfw_postgres.schema.migrations import Migration, MigrationSeries, all_series, check_version
+from streamfw_postgres.schema.migrations import MigrationSeries, all_series, check_version
 from streamfw_postgres.schema.queues import QUEUES
 from streamfw_postgres.subscription_checks import MAX_NAME_BYTES
 from tests.brokers.postgres.postgres_kit import ack, fetch, kit, outgoing

@@ -15,10 +15,11 @@ from pamqp import commands
 
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable
 from streamfw_rabbit.amqp import supervisor as module
+from streamfw_rabbit.amqp.connecting import ConnectionOptions
 from streamfw_rabbit.amqp.connection import ServerConnection
 from streamfw_rabbit.amqp.frame_parser import HEARTBEAT_FRAME
 from streamfw_rabbit.amqp.receipts import OPEN, Receipts
-from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor
+from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.amqp.values import Properties
 from streamfw_rabbit.errors import (
     AccessRefused,

@@ -10,10 +10,10 @@ from streamfw.broker import Settlement, Subscription, Waiting
 from streamfw.brokerkit.leases.claim_state import PollTiming
 from streamfw.brokerkit.leases.due_rows import DueRow
 from streamfw.brokerkit.leases.reader import TableReader, TableTraits
-from streamfw.brokerkit.leases.rows import LeasedDelivery
 from streamfw.brokerkit.leases.source import SourceSettings, TableSource
 from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, update_for_outcome
 from streamfw.brokerkit.own_tables.reader import RowClaimer, RowReader, TableAccess
+from streamfw.contracts.leases import LeasedDelivery
 from streamfw.contracts.subscription import NoPump
 from streamfw.errors import BrokerUnavailable
 from streamfw.outcome import ACK

@@ -7,9 +7,9 @@ import pytest
 
 from streamfw.broker import Health, Waiting
 from streamfw.brokerkit.leases.in_doubt import InDoubtClaims
-from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import CLOSE_TIMEOUT_SECONDS
 from streamfw.brokerkit.suspects import ALONE, ISOLATION_SECONDS, SURVIVED
+from streamfw.contracts.leases import Claim
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable
 from streamfw.outcome import RELEASE, DeadLetter, Drop

@@ -7,7 +7,8 @@ from datetime import UTC, datetime
 import pytest
 
 from streamfw import App, cron, every
-from streamfw.administration.pausing import pause_groups, pause_of, resume_groups
+from streamfw.administration.pausing import pause_groups, resume_groups
+from streamfw.brokerkit.pauses import pause_of
 from streamfw.jobs.schedules import scheduler
 from streamfw.testing import TestApp
 from tests.features.jobs.kit import store_url
