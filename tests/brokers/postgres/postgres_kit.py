@@ -134,7 +134,7 @@ async def abandon(source: QueueSource) -> None:
     """End a source as a killed process does: nothing is given back, nothing is settled any more."""
     await source._renewer.close()
     if source.reader._shards is not None:
-        await source.reader._shards.close()
+        await source.reader._shards._tasks.close()
     for role in _connections(source):
         await role.close()
     source.owner.forget_source(source)

@@ -82,7 +82,7 @@ async def test_batches_are_replayed_after_a_seek():
         (Shared(Log("a", partitions=0)), {}, "from 1 to 256"),
         (Shared(Log("a", keep=4)), {}, "a timedelta"),
         (Shared(Log("a", start="first")), {}, "'earliest'"),
-        (Shared(Log("a"), lease=0), {}, "from 1 to 86,400"),
+        (Shared(Log("a"), lease=0), {}, "from 1 to 86400"),
         (Shared(Log("a"), store="kafka"), {}, "its own database"),
         (Shared(Log("a")), {"ordered_by": "partition"}, "keeps 'key'"),
         (Shared(Log("a")), {"transactional": True}, "transactional="),

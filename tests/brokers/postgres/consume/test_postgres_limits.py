@@ -63,7 +63,7 @@ async def test_those_without_a_permit_stand_by(on: Kit) -> None:
     rest = two if other is one else one
     busy = second if idle is first else first
     await abandon(busy)
-    await busy.reader._shards.close()  # type: ignore[union-attr]
+    await busy.reader._shards._tasks.close()  # type: ignore[union-attr]
 
     async def taken_over() -> bool:
         # Repeated, because the server may still finish a renewal that the dead member had sent.

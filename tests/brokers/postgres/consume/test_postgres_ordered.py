@@ -243,7 +243,7 @@ async def test_a_member_does_not_walk_over_the_messages_of_others(on: Kit) -> No
     second.wake(1e-6)  # a tick, as after a slow poll
     await eventually(lambda: second.reader.cursors._current.get(0, 0) >= newest)
     assert not waiting.done()
-    await first.reader._shards.close()  # type: ignore[union-attr]
+    await first.reader._shards._tasks.close()  # type: ignore[union-attr]
     await ack(first, [running])
     waiting.cancel()
 
@@ -457,8 +457,8 @@ async def test_a_claim_of_one_who_is_no_member_takes_nothing(on: Kit) -> None:
 async def test_a_member_does_not_end_during_a_claim(on: Kit) -> None:
     """A claim holds its member's row until it commits. Others skip it, and wait for nothing."""
     first, second = await _ordered(on), await _ordered(on)
-    await first.reader._shards.close()  # type: ignore[union-attr]
-    await second.reader._shards.close()  # type: ignore[union-attr]
+    await first.reader._shards._tasks.close()  # type: ignore[union-attr]
+    await second.reader._shards._tasks.close()  # type: ignore[union-attr]
     await _renewals_end(on)
     await on.sql.execute("delete from streamfw.member where token <> $1", _shards(first).row.token)
     await on.sql.execute("update streamfw.member set shards = $1", ALL_SHARDS)
