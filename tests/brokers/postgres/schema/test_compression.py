@@ -75,7 +75,7 @@ async def test_a_server_without_lz4_is_migrated_without_a_lock_on_the_messages(d
         await migrations.apply(sql, "streamfw", BEFORE_LZ4)
         async with sql.transaction():
             await sql.execute("select from streamfw.message")
-            await migrations.apply(migrating, "streamfw", MigrationSeries("queues", QUEUES.migrations[:16]), tries=1)
+            await migrations.apply(migrating, "streamfw", MigrationSeries("queues", QUEUES.migrations[:16]), patience=0)
         assert set(dict(await sql.fetch(METHODS, "streamfw")).values()) == {""}
     finally:
         await sql.close()

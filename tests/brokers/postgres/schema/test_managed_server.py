@@ -96,6 +96,6 @@ async def test_sessions_of_other_roles_are_named_and_counted(own_postgres, monke
         async with other.transaction(isolation="repeatable_read"):
             await other.execute("select from streamfw.message")
             with pytest.raises(BrokerUnavailable, match=rf"pid {other.get_server_pid()} \(unnamed, role 'postgres'\)"):
-                await migrations.apply(on.sql, "streamfw", part, tries=1)
+                await migrations.apply(on.sql, "streamfw", part, patience=0)
             assert "role postgres" in (await on.connection.standard_table.status()).table.held_by
     await other.close()

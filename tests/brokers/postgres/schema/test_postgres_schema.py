@@ -87,10 +87,7 @@ async def test_two_releases_during_a_migration(database: Postgres) -> None:
 
 
 @pytest.mark.slow
-async def test_a_migration_waits_for_a_lock_without_blocking_everybody_behind_it(
-    database: Postgres, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(book, "_SET_LOCK_TIMEOUT", "set local lock_timeout = '100ms';")
+async def test_a_migration_waits_for_a_lock_without_blocking_everybody_behind_it(database: Postgres) -> None:
     async with kit(database) as on:
         other = await database.connect()
         try:
@@ -182,10 +179,7 @@ async def test_a_schema_that_exists_needs_no_right_to_create_one(database: Postg
         await admin.close()
 
 
-async def test_a_migration_that_waits_names_who_holds_the_lock(
-    database: Postgres, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(book, "_SET_LOCK_TIMEOUT", "set local lock_timeout = '50ms';")
+async def test_a_migration_that_waits_names_who_holds_the_lock(database: Postgres) -> None:
     async with kit(database) as on:
         other = await database.connect()
         try:
@@ -193,7 +187,7 @@ async def test_a_migration_that_waits_names_who_holds_the_lock(
                 await on.sql.execute("set application_name = 'a report'; select * from streamfw.message")
                 said = r"waits for a lock on its tables, held by pid \d+ \(a report, idle in transaction"
                 with pytest.raises(BrokerUnavailable, match=said):
-                    await book.apply(other, "streamfw", MigrationSeries("queues", (*MIGRATIONS, EXPAND)), tries=1)
+                    await book.apply(other, "streamfw", MigrationSeries("queues", (*MIGRATIONS, EXPAND)), patience=0)
         finally:
             await other.close()
 
