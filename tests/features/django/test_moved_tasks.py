@@ -86,6 +86,8 @@ def test_waiting_calls_follow_a_moved_task(make_project: Callable[[str], Project
     migrate = "from django.core.management import call_command\ncall_command('migrate')\n"
     project.script(migrate + ENQUEUE.format(modules=[module_of(file) for file in MOVES | NO_TASKS]))
     project.write(MOVES | OTHERS | NO_TASKS | {"shop/effect.py": f"def old(): ...\n{EFFECT}"})
+    with (project.path / "shop/tasks.py").open("a") as tasks:  # so that an unknown task fails at once
+        tasks.write("\nfrom streamfw.integrations.django.tasks import waiting\nwaiting._MAX_WAIT_SECONDS = 0\n")
     project.settings("DEBUG = True")  # Django then logs each task
     with project.running("streamfw", "run") as worker:
         log = project.path / "worker.log"

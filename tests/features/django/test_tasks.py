@@ -46,6 +46,8 @@ def with_tasks(project: Project) -> Project:
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_tasks_with_a_real_worker(make_project: Callable[[str], Project], kind: str) -> None:
     project = with_tasks(make_project(kind))
+    with (project.path / "shop/tasks.py").open("a") as tasks:  # so that an unknown task fails at once
+        tasks.write("\nfrom streamfw.integrations.django.tasks import waiting\nwaiting._MAX_WAIT_SECONDS = 0\n")
     project.settings(
         'DEBUG = True; STREAMFW = {"drain_timeout": 0.2, "brokers": {"default": {"url": "django://?lease=3"}}}'
     )

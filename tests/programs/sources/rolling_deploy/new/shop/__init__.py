@@ -1,0 +1,1 @@
+"""The new release of the application."""

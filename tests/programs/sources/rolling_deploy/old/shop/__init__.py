@@ -1,0 +1,1 @@
+"""The old release of the application."""
