@@ -174,12 +174,13 @@ async def test_a_repeated_webhook_is_handled_once() -> None:
 
 
 def dropped_by_alembic(url: str, include_name: Callable[..., bool] | None, schemas: bool = False) -> set[str]:
-    """Return the tables that a revision would drop if the models had none."""
+    """Return the tables that a revision would drop without our plugin, if the models had none."""
+    plugins = ["alembic.autogenerate.*", "~alembic.autogenerate.streamfw"]
     engine = sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool)
     with engine.begin() as connection:
         connection.exec_driver_sql("create table if not exists obsolete (id integer)")
         context = MigrationContext.configure(
-            connection, opts={"include_name": include_name, "include_schemas": schemas}
+            connection, opts={"include_name": include_name, "include_schemas": schemas, "autogenerate_plugins": plugins}
         )
         return {one[1].name for one in compare_metadata(context, sqlalchemy.MetaData()) if one[0] == "remove_table"}
 
