@@ -236,7 +236,7 @@ def test_an_order_needs_a_queue_that_is_known_to_have_one_consumer(mode: Declare
 
 
 def test_the_app_names_all_mistakes_at_once() -> None:
-    @subscriber(RabbitQueue("q", durable=False, arguments={"x-typo": 1}))
+    @subscriber(RabbitQueue("q", durable=False, arguments={"x-expire": 1}))
     @subscriber(RabbitQueue("keyless", exchange=EVENTS))
     @subscriber(RabbitQueue("homeless", bind=["a"]))
     @subscriber(RabbitQueue("mapped", exchange=EVENTS, bind=[{"key": "a"}]))  # type: ignore[list-item]
@@ -301,6 +301,16 @@ def test_arguments_are_gated() -> None:
         require_arguments((3, 10, 8), "quorum", ["x-max-length", "x-consumer-timeout"], "here")
     require_arguments((3, 12, 1), "quorum", ["x-max-length", "x-consumer-timeout"], "here")
     assert list(argument_mistakes("stream", ["x-max-age", "mine"])) == []
+
+
+@pytest.mark.parametrize("queue_type", ["quorum", "classic", "stream"])
+def test_only_a_near_miss_of_a_known_argument_is_refused(queue_type: str) -> None:
+    unknown = ["x-member-placement-tag", "x-message-deduplication", "x-delayed-retry-mode", "x-stream-initial-offset"]
+    assert list(argument_mistakes(queue_type, unknown)) == []
+    meant = {"x-expries": "x-expires", "x-Max_Length": "x-max-length", "x-maxage": "x-max-age"}
+    for misspelt, name in meant.items():
+        (mistake,) = argument_mistakes(queue_type, [misspelt])
+        assert mistake.endswith(f"did you mean {name!r}?")
 
 
 def test_a_source_shows_what_was_said_of_it_and_no_default() -> None:
