@@ -265,8 +265,31 @@ async def epochs(store, url, store_url, name):
     return got
 
 
+async def owners(store, url):
+    """Redis: we subscribe to two streams, and publish to one. Another program writes to the other afterwards.
+
+    Return how many entries each has once all are handled.
+    """
+    from redis import Redis
+
+    got = []
+
+    @subscriber("published")
+    @subscriber("subscribed")
+    async def handle(number: int):
+        got.append(number)
+
+    with Redis.from_url(url) as other:
+        async with App(handle, name="shop", brokers={"default": url}).running() as app:
+            await app.publish("published", 1)
+            if not store:
+                other.xadd("subscribed", {"body": 2})
+            await until(lambda: len(got) == (1 if store else 2))
+        return {name: other.xlen(name) for name in ("published", "subscribed")}
+
+
 if __name__ == "__main__":
     program, phase, *arguments = sys.argv[1:]
-    programs = {one.__name__: one for one in (queues, switches, retries, offsets, features, slots, epochs)}
+    programs = {one.__name__: one for one in (queues, switches, retries, offsets, features, slots, epochs, owners)}
     print(json.dumps(asyncio.run(programs[program](phase == "store", *arguments))))
     gc.freeze()  # freeing all modules at the exit would take a fifth of the time

@@ -88,6 +88,18 @@ def test_attempts_order_and_delays(release, kind, url):
     checks.retries(stored_and_opened(release, "retries", url, "released", kind), has_delays=kind != "nats")
 
 
+@on_brokers({"redis": "7932ae69"})
+def test_streams_that_a_release_owns_stay_ours(release, kind, url):
+    kept = 0 if release.name == "7932ae69" else 1  # in 0.11.0, it was enough to subscribe
+    assert stored_and_opened(release, "owners", url) == {"published": 0, "subscribed": kept}
+
+
+@on_brokers({"redis": "7932ae69"})
+def test_a_release_does_not_trim_a_stream_to_which_we_have_only_subscribed(release, kind, url):
+    release.now(HERE / "storing.py", "owners", "store", url)
+    assert json.loads(release.then(HERE / "storing.py", "owners", "open", url)) == {"published": 0, "subscribed": 1}
+
+
 @on_brokers({"kafka": OLDEST})
 def test_finished_offsets_behind_a_waiting_retry(release, kind, url):
     got = stored_and_opened(release, "offsets", url, f"released-{uuid4().hex[:8]}")

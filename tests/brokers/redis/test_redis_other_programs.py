@@ -10,6 +10,7 @@ from streamfw.broker import Subscription
 from streamfw.outcome import RELEASE
 from streamfw.testing.conformance._kit import numbered, outgoing
 from streamfw_redis import Channel, RedisBroker
+from streamfw_redis.slots import DEFAULT_TAG
 from tests.features.commands.cli_kit import commands_on
 from tests.helpers import eventually
 from tests.services.redis_cluster import own_cluster
@@ -50,6 +51,60 @@ async def test_a_stream_of_another_program_is_neither_trimmed_nor_deleted(own_re
     assert not client.exists("streamfw:foreign")
 
 
+@pytest.mark.parametrize("server_kind", ["single", "cluster"])
+async def test_the_first_entry_decides_whose_stream_it_is(own_redis, services_directory, server_kind):
+    async def remaining_after(name, *writes):
+        async with member(server, name=name, dead_letter=f"{name}.dead") as one:
+            for write in writes:
+                if write == "other":
+                    add(client, 1, prefix + name)
+                elif write == "dead letter":
+                    async with member(server, name=f"to-{name}", dead_letter=name) as source:
+                        await source.send(f"to-{name}", b"1")
+                        await source.settle(await source.take(1), DeadLetter("no"))
+                else:
+                    await one.send(name, b"1", delay=0.001 if write == "delayed" else 0)
+                if write != "delayed" or len(writes) == 1:
+                    await one.acknowledge(await one.take(1))
+        return client.xlen(prefix + name)
+
+    is_cluster = server_kind == "cluster"
+    with (
+        own_cluster(services_directory, shards=1) if is_cluster else nullcontext(own_redis) as server,
+        (server.nodes[0] if is_cluster else server).client() as client,
+    ):
+        prefix = f"streamfw:{{{DEFAULT_TAG}}}:" if is_cluster else ""
+        assert await remaining_after("theirs", "other", "publish", "dead letter") == 3
+        assert await remaining_after("published", "publish", "other") == 0
+        assert await remaining_after("delayed", "delayed") == 0
+        assert await remaining_after("letters", "dead letter", "other") == 0
+
+
+@pytest.mark.parametrize("first_use", ["delayed publish", "their group"])
+async def test_a_stream_is_not_ours_by_a_delayed_message_or_if_another_program_has_made_it(
+    own_redis, client, first_use
+):
+    async with broker_of(own_redis).connect() as connection:
+        if first_use == "their group":
+            client.xgroup_create("orders", "default", mkstream=True)
+            await connection.publish([outgoing("orders")])
+        else:
+            await connection.publish([outgoing("orders", delay=3600)])
+            add(client, 1)
+    async with member(own_redis) as one:
+        await one.acknowledge(await one.take(1))
+    assert client.xlen("orders") == 1
+
+
+@pytest.mark.parametrize("entries", [0, 3])
+async def test_forget_deletes_a_stream_that_we_have_created_only_if_nobody_has_written(own_redis, client, entries):
+    async with broker_of(own_redis).connect() as connection:
+        await connection.create_group(Subscription("orders"), [])
+        add(client, entries)
+        await connection.withdraw("orders", "default")
+    assert (client.keys(), client.xlen("orders")) == ([b"orders"] if entries else [], entries)
+
+
 async def test_a_channel_takes_nothing_from_a_stream_of_another_program(own_redis, client):
     add(client, 3)
     async with member(own_redis, source=Channel("orders")) as one:
@@ -71,6 +126,7 @@ async def test_a_stream_is_trimmed_if_it_is_listed_or_the_option_says_so(own_red
 async def test_a_name_stays_ours_when_another_program_creates_its_stream_again(own_redis, client, way_out):
     async with broker_of(own_redis).connect() as connection:
         await connection.create_group(Subscription("orders"), [])
+        await connection.publish([outgoing("orders")])
         if way_out == "forget":
             await connection.withdraw("orders", "default")
     client.delete("orders")
@@ -93,7 +149,7 @@ def test_no_command_empties_a_stream_that_another_program_reads_without_a_group(
 
     assert run("publish", "events", "1", "--delay", "600")[0] == 0  # this one is still ours
     assert "events" in run("status")[1]
-    assert "another program has created the stream" in "".join(run("purge", "events", "--yes")[1:])
+    assert "STREAMFW_BROKERS__DEFAULT__TRIM=true" in "".join(run("purge", "events", "--yes")[1:])
     assert (client.xlen("events"), client.zcard("streamfw:later:events")) == (4, 0)
 
     assert run("purge", "events", "--yes", "--broker", f"{own_redis.url}?trim=true")[0] == 0
