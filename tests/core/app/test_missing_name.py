@@ -34,7 +34,7 @@ def refusal(app):
 @pytest.mark.parametrize("url", URLS)
 def test_a_group_needs_a_name(url):
     text = refusal(App(handler(subscriber("orders")), handler(subscriber("returns")), broker=url))
-    assert text.index('name="default"') < text.index('name="shop"')
+    assert text.index('name="shop"') < text.index('name="default"')
 
 
 @pytest.mark.parametrize(

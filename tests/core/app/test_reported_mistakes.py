@@ -240,7 +240,7 @@ async def a_lifespan_that_yields_a_dict() -> None:
 # -- Publishing
 
 
-@reported(FASTSTREAM + "issues/1384", "in a handler, or inside `async with app.running(subscribe=False):`")
+@reported(FASTSTREAM + "issues/1384", "In a script, write `async with app.running(subscribe=False):`")
 async def a_publish_before_the_start() -> None:
     await app_of().publish("orders", 1)
 

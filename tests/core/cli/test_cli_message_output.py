@@ -297,7 +297,7 @@ def test_a_queue_that_is_alive_is_not_purged(run: Run, url: str) -> None:
     put(url, Outgoing(name="orders", body=b"", message_id="1"))
     code, _, error = run("dlq", "purge", "orders", "--broker", url, "--all", "--yes")
     assert code == 1
-    assert "1 of the first 1 messages in orders are no dead letters; nothing was deleted" in error
+    assert "orders has ordinary messages that never failed, so nothing was deleted" in error
     assert f"`streamfw dlq --broker {redact(url)}` shows where dead letters are" in error
     assert len(kept(url, "orders")) == 1
 
@@ -307,11 +307,11 @@ def test_a_queue_that_is_alive_is_not_requeued(run: Run, url: str) -> None:
     for options in (["--all"], ["--id", "1"]):
         code, out, error = run("dlq", "requeue", "orders", "--broker", url, *options)
         assert (code, out) == (1, "")
-        assert "1 of the first 1 messages in orders are no dead letters; nothing was retried" in error
+        assert "orders has ordinary messages that never failed, so nothing was retried" in error
         assert f"`streamfw dlq --broker {redact(url)}` shows where dead letters are" in error
     code, out, _ = run("dlq", "list", "orders", "--broker", url)
     assert code == 0
-    assert "1 of these 1 are no dead letters. `streamfw dlq --broker" in out
+    assert "This list has 1 ordinary message that never failed. `streamfw dlq --broker" in out
     put(url, Outgoing(name="orders.dead", body=b"", message_id="2"))
     code, out, error = run("dlq", "requeue", "orders.dead", "--broker", url, "--id", "2")
     assert (code, out) == (1, "0 retried.\n")

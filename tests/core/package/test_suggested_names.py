@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from pkgutil import resolve_name
+from typing import Unpack, get_args, get_origin
 
 import pytest
 import typer
@@ -77,9 +78,8 @@ def arguments_of(function: object) -> set[str]:
     names = set()
     for name, parameter in inspect.signature(function).parameters.items():
         names.add(name)
-        if options := re.fullmatch(r"Unpack\[(\w+)\]", str(parameter.annotation)):
-            namespace = vars(inspect.getmodule(function))
-            names |= namespace[options[1]].__annotations__.keys()
+        if get_origin(parameter.annotation) is Unpack:
+            names |= get_args(parameter.annotation)[0].__annotations__.keys()
     return names
 
 

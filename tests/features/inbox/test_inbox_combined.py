@@ -198,9 +198,9 @@ async def test_memory_has_no_connection_for_a_handler():
     @subscriber("orders", transactional="db")
     async def handle(order: int, sql: Annotated[Any, UnitConnection]) -> None: ...
 
-    with pytest.raises(ExceptionGroup, match="memory has no connection"):
+    with pytest.raises(ExceptionGroup, match="its Transaction needs a database"):
         App(handle, brokers=DB).build()
-    with pytest.raises(ExceptionGroup, match="memory has no connection"):
+    with pytest.raises(ExceptionGroup, match="its Transaction needs a database"):
         await TestApp(App(handle, brokers={"db": "postgres://localhost/shop"})).__aenter__()
 
 

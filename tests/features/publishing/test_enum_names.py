@@ -248,7 +248,7 @@ def test_a_source_that_has_worked_keeps_its_stored_name(production, make):
 def test_a_source_that_no_publish_of_its_member_reaches_is_refused(production, make):
     orders = new_queues().ORDERS
     app = app_on(production, make(orders))
-    assert f"goes to {orders.value!r}. To keep the queue" in refusal_of(app)
+    assert f"goes to {orders.value!r}. Make Queues a StrEnum" in refusal_of(app)
     assert f"write {make.__name__}('Queues.ORDERS')" in refusal_of(app)
     assert app.build().subscribers[0].subscription.name == "Queues.ORDERS"
 
