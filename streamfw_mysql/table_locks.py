@@ -15,7 +15,7 @@ from streamfw.errors import BrokerError, BrokerUnavailable
 
 from .database import MySqlDatabase
 from .errors import error_number
-from .link import Link
+from .link import Link, Result
 
 _INTERRUPTED: Final = (1205, 1317)  # by `lock_wait_timeout`, or by the watcher
 _WATCH_SECONDS: Final = 0.05
@@ -60,7 +60,7 @@ async def run_between_transactions(
     )
 
 
-async def _interrupt_if_waiting(database: MySqlDatabase, session_id: int, running: asyncio.Future[object]) -> None:
+async def _interrupt_if_waiting(database: MySqlDatabase, session_id: int, running: asyncio.Task[list[Result]]) -> None:
     """Watch a step until it ends. It may wait for one interval, because an interruption discards a built index."""
     was_waiting = False
     while not (await asyncio.wait([running], timeout=_WATCH_SECONDS))[0]:

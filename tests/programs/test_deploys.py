@@ -2,6 +2,7 @@
 
 import re
 import secrets
+import socket
 from contextlib import closing
 from dataclasses import replace
 
@@ -36,7 +37,7 @@ def test_a_pause_lets_postgres_migrate_beside_transactional_handlers(project, mi
         # Undo the migration to lz4, which alters the table of messages.
         sql.execute("alter table streamfw.message alter body set compression default")
         worker = start_busy_service(project, database15.dsn)
-        sql.execute("drop function streamfw.prefer_lz4; delete from streamfw.migration where version = 16")
+        sql.execute('drop function streamfw.prefer_lz4; delete from "streamfw".migration where version = 16')
 
         migrating = project.start("streamfw", "postgres", "migrate")
         migrating.until(lambda: sql.execute(WAITS_FOR_A_TABLE).fetchone()[0])
@@ -63,11 +64,11 @@ def test_mysql_migrates_without_holding_up_the_table(project, mysql):
     project.run("streamfw", "mysql", "migrate")
     mysql.sql("drop index streamfw_job_list_task on streamfw_job")
     with mysql.connect(autocommit=False) as report:
-        report.cursor().execute("select * from streamfw_job")
+        report.cursor().execute("select * from `streamfw_job`")
         worker = project.start("streamfw", "run", "shop:app")
         is_waiting = "select 1 from information_schema.processlist where state like '%metadata lock'"
         worker.until(lambda: mysql.sql(is_waiting))
-        assert mysql.sql("set lock_wait_timeout = 1", "select count(*) from streamfw_job") == [(0,)]
+        assert mysql.sql("set lock_wait_timeout = 1", "select count(*) from `streamfw_job`") == [(0,)]
         worker.until(lambda: "streamfw pause QUEUE" in worker.errors)
         assert "Paused" in project.run("streamfw", "pause", "orders", "--app", "shop:app")
     worker.until(lambda: "shop runs with" in worker.errors)
@@ -118,3 +119,20 @@ def test_a_blocking_transaction_needs_no_add_reader(project, sql):
     sql.execute("create table sale (number int)")
     shop = project.start("python", "shop.py")
     assert shop.until(lambda: sql.execute("select number from sale").fetchall()) == [(7,)]
+
+
+@pytest.mark.postgres
+def test_our_engine_passes_a_frozen_host_and_has_a_short_timeout(project, sql, database):
+    project.add("two_hosts")
+    sql.execute("select streamfw.publish('orders', '1'::bytea)")
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        hosts = f"@127.0.0.1:{frozen.getsockname()[1]},"
+        project.use_broker(database.over_tcp().dsn.replace("@", hosts))
+        project.variables["STREAMFW_BROKERS__DEFAULT__CONNECT_TIMEOUT"] = "3"
+        project.variables["PGTARGETSESSIONATTRS"] = "read-write"
+        assert project.run("streamfw", "run", "shop:app", "--until-empty") == "5\n"
+
+        frozen.setblocking(False)
+        frozen.accept()[0].close()  # the broker's first connection
+        with pytest.raises(BlockingIOError):
+            frozen.accept()

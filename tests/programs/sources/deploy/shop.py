@@ -1,16 +1,16 @@
 """A service whose transactional handlers run for as long as the file `busy` exists."""
 
-import time
+import asyncio
 from pathlib import Path
 
 from streamfw import App, subscriber
 
 
 @subscriber("orders", transactional=True, workers=2)
-def ship(order: int) -> None:
-    print(f"shipping {order}\n", end="")  # in one write, because threads share the output
-    while Path("busy").exists():
-        time.sleep(0.05)
+async def ship(order: int) -> None:
+    print("shipping", order)
+    while await asyncio.to_thread(Path("busy").exists):  # noqa: ASYNC110 - another process removes the file
+        await asyncio.sleep(0.05)
 
 
 @subscriber("mails")
