@@ -1,4 +1,4 @@
-"""A handler whose session comes from streamfw's own engine. It prints how long that engine waits for a connection."""
+"""A handler whose session has the broker's own engine. It prints how long that engine waits for a connection."""
 
 from sqlalchemy.orm import Session
 
