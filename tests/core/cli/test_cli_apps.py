@@ -11,10 +11,12 @@ import pytest
 from typer.testing import CliRunner
 
 from streamfw import __version__
-from streamfw.broker import Broker, Capabilities, Connection
+from streamfw.broker import Broker, Capabilities, Connection, Subscription
 from streamfw.cli.commands import make_program
 from streamfw.config import brokers as config
+from streamfw.memory import MemoryBroker
 from streamfw.observe.guarantees import guarantees
+from streamfw.observe.promises import standing_of
 
 SHOP = """
 from streamfw import App, Batch, subscriber
@@ -503,8 +505,17 @@ _KINDS = [
 ]
 
 
+def _guarantees_of(capabilities: Capabilities, in_memory: bool = False) -> dict[str, str]:
+    broker = MemoryBroker()
+    broker.capabilities = capabilities
+    broker.process_local = in_memory
+    subscription = Subscription("orders")
+    broker.exemptions_of = lambda subscription: ()
+    return dict(guarantees(capabilities, in_memory, subscription, standing_of(broker, subscription)))
+
+
 def test_guarantees_follow_the_capabilities() -> None:
-    words = [dict(guarantees(kind)) for kind in _KINDS]
+    words = [_guarantees_of(kind) for kind in _KINDS]
     assert [one["settlement"].partition(":")[0] for one in words] == [
         "at once", "in groups", "by position", "sent", "by position",
     ]  # fmt: skip
@@ -522,7 +533,7 @@ def test_guarantees_follow_the_capabilities() -> None:
     assert words[4]["retries"].startswith("with a delay of 300 s or more, returned to the broker: any process")
     assert "; shorter ones are kept in this process" in words[4]["retries"]
     assert "kept with a message that returns to the broker for its delay" in words[4]["attempts"]
-    assert dict(guarantees(_KINDS[4], in_memory=True))["attempts"] == words[0]["attempts"]
+    assert _guarantees_of(_KINDS[4], in_memory=True)["attempts"] == words[0]["attempts"]
     assert words[0]["order"] == "none over the processes of a group"
     assert "by key or partition" in words[2]["order"]
     assert words[0]["transactions"] == "none"

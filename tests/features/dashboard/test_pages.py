@@ -37,10 +37,10 @@ def problems_after(*readings):
 
 def watcher_of(*readings):
     service = service_of(MemoryBroker())
-    broker = BrokerWatcher(service, service.places[0], 2.0)
+    broker = BrokerWatcher(service, service.places[0], 2.0, ProcessWatcher([], 2))
     for number, facts in enumerate(readings):
         facts = {"name": "orders", "group": "shop", "broker": "", "dead_letters": False, **facts}
-        broker._record_reading(number * 40.0, [Depth(**facts)])
+        broker._record_reading(number * 40.0, [Depth(**facts)], {})
     return broker
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -204,12 +204,12 @@ async def test_status_shows_what_it_can_and_warns(guarded: Guarded, root, user: 
             assert found == {(name, ours): (2, False), (f"{name}.dead", ""): (2, False), (described, ""): (1, True)}
             assert caplog.text.count("access rules may hide groups") == 1
             assert (await on.details())[0].problems
-            assert await RemovalContext(on, Subscription(name, ours), None, AsyncExitStack()).has_other_groups() is None
+            assert await RemovalContext(on, Subscription(name, ours), None).has_other_groups() is None
         await user.may("Describe", "cluster", "kafka-cluster")  # lists all groups, but shows no offsets
     await user.may("Describe", "group", "*")
     caplog.clear()
     async with user.connected() as on:
-        assert await RemovalContext(on, Subscription(name, ours), None, AsyncExitStack()).has_other_groups() is True
+        assert await RemovalContext(on, Subscription(name, ours), None).has_other_groups() is True
         assert await on.sees_all_groups()
     assert "may hide" not in caplog.text
 
