@@ -60,11 +60,16 @@ async def test_the_advice_of_the_refusal_keeps_the_stored_messages(own_redis, cl
 
 async def test_the_url_can_accept_the_loss(own_redis, client):
     client.config_set(*NO_FILE, *EVICTION)
-    (option,) = re.findall(r"\w+=\w+", await refusal_of(own_redis.url))
+    (option,) = re.findall(r"with --broker add (\w+=\w+)", await refusal_of(own_redis.url))
     handled = []
     async with App(reader("orders", handled), name="shop", broker=f"{own_redis.url}?{option}").running() as app:
         await app.publish("orders", 1)
         await eventually(lambda: handled == [1])
+
+
+async def test_a_broker_that_the_code_makes_is_told_its_argument(own_redis, client):
+    client.config_set(*NO_FILE)
+    assert (await refusal_of(RedisBroker(own_redis.url))).endswith("pass accept_data_loss=True to RedisBroker")
 
 
 async def test_a_publisher_is_refused_until_the_server_is_mended(own_redis, client, tmp_path):

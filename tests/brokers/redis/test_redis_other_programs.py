@@ -152,7 +152,8 @@ def test_no_command_empties_a_stream_that_another_program_reads_without_a_group(
     assert "STREAMFW_BROKERS__DEFAULT__TRIM=true" in "".join(run("purge", "events", "--yes")[1:])
     assert (client.xlen("events"), client.zcard("streamfw:later:events")) == (4, 0)
 
-    assert run("purge", "events", "--yes", "--broker", f"{own_redis.url}?trim=true")[0] == 0
+    monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__TRIM", "true")
+    assert run("purge", "events", "--yes")[0] == 0
     assert client.xlen("events") == 0
 
 

@@ -139,7 +139,7 @@ async def test_a_failover_to_a_replica_without_an_append_only_file_is_noticed(se
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(("servers", "command"), [("sentinel", "info"), ("cluster", "wait")], indirect=["servers"])
-async def test_a_user_that_cannot_wait_is_refused_unless_it_accepts_the_loss(servers, command, caplog):
+async def test_a_user_that_cannot_wait_is_refused_unless_it_accepts_the_loss(servers, command, caplog, monkeypatch):
     async with App(broker=servers.url).running() as app:
         servers.primary.execute_command(f"ACL SETUSER default -{command}")
         for _ in range(2):
@@ -149,11 +149,13 @@ async def test_a_user_that_cannot_wait_is_refused_unless_it_accepts_the_loss(ser
         async with App(broker=servers.url).running():
             pass
 
-    (option,) = re.findall(r"\w+=\w+", str(refusal.value))
-    async with App(broker=f"{servers.url}&{option}".replace("?&", "?")).running() as app:
+    (variable,) = re.findall(r"(STREAMFW_\w+)=true", str(refusal.value))
+    monkeypatch.setenv(variable, "true")
+    async with App(broker=servers.url).running() as app:
         for number in range(2):
             await app.publish("orders", number)
     assert caplog.text.count("publishes cannot wait for replicas") == 1
+    monkeypatch.delenv(variable)
 
     (grant,) = re.findall("`(ACL [^`]+)`", str(refusal.value))
     servers.primary.execute_command(grant.replace("NAME", "default"))

@@ -41,7 +41,8 @@ async def test_only_what_every_group_has_finished_is_trimmed(own_redis, client):
 
 async def test_trimming_compares_ids_as_numbers(own_redis, client):
     entries = [b"9-8", b"9-9", b"9-10", b"9-99", b"9-100", b"10-0", b"99-5", b"100-0"]
-    async with member(own_redis, "one") as one, member(own_redis, "two") as two:
+    trim = {"trim": True}
+    async with member(own_redis, "one", settings=trim) as one, member(own_redis, "two", settings=trim) as two:
         for entry in entries:
             client.xadd("orders", {"body": "0"}, id=entry)
         groups = [(one, await one.take(len(entries))), (two, await two.take(len(entries)))]

@@ -19,7 +19,7 @@ EXTRAS = PROJECT["optional-dependencies"]
 # We import these only for a program that uses them, and so has installed them.
 THE_USERS_OWN = {
     *("asgiref", "django", "fastapi", "psycopg", "pydantic", "pydantic_core", "pymysql", "sqlalchemy", "uvloop"),
-    *("flask", "psycopg2", "pytest", "pytest_asyncio"),
+    *("alembic", "flask", "psycopg2", "pytest", "pytest_asyncio"),
 }
 # Imported only under TYPE_CHECKING. Type checkers bring their own copy.
 FOR_TYPES = {"typing_extensions"}
