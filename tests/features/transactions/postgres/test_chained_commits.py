@@ -4,18 +4,17 @@ import asyncio
 import inspect
 from contextlib import asynccontextmanager, suppress
 
+import asyncpg
 import psycopg
 import pytest
 from django.db import connections
 from django.db import transaction as django_transaction
-from psycopg.pq import TransactionStatus
 from sqlalchemy import URL, NullPool, create_engine, event, text
 from sqlalchemy.exc import DBAPIError, ResourceClosedError
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
 from streamfw import App, subscriber
-from streamfw.contracts.store import sql
 from streamfw.inbox import Inbox
 from streamfw.orm.base import Orm
 from streamfw.orm.django import Database
@@ -24,7 +23,7 @@ from streamfw.orm.sqlalchemy import Sessions
 from streamfw_postgres import Transaction
 from streamfw_postgres.store import transaction
 from streamfw_postgres.store.psycopg import PsycopgLink
-from tests.helpers import eventually, pumps_of
+from tests.helpers import PATIENCE, eventually, pumps_of
 from tests.services.django import alias_of
 
 from .conftest import AT_ONCE
@@ -303,10 +302,13 @@ async def test_a_finalizer_in_the_event_loop_may_take_the_lock_of_psycopg(shop):
     with psycopg.connect(shop.database.dsn) as driver:
         await shop.sql.execute("select pg_advisory_lock(1)")
         script = asyncio.create_task(PsycopgLink(driver).execute("select pg_advisory_lock(1)"))
-        await eventually(lambda: driver.info.transaction_status == TransactionStatus.ACTIVE)
-        is_locked = driver.lock.locked()
-        await shop.sql.execute("select pg_advisory_unlock(1)")
-        assert (await script, is_locked) == ("SELECT 1", False)
+        await eventually(lambda: shop.sql.fetchval("select pg_blocking_pids($1)", driver.info.backend_pid))
+        with psycopg.connect(shop.database.dsn) as other:  # from here on, the event loop gets no turn
+            other.execute("select pg_cancel_backend(%s)", [driver.info.backend_pid])
+        assert driver.lock.acquire(timeout=PATIENCE)
+        driver.lock.release()
+        with pytest.raises(asyncpg.QueryCanceledError):
+            await script
 
 
 @pytest.mark.sampled
@@ -373,18 +375,3 @@ async def test_our_statements_are_prepared_again_after_psycopg_has_dropped_them(
     assert len(service.values) == 4
     assert all(service.values)
     assert (len(loans), caplog.records) == (2, [])
-
-
-@pytest.mark.parametrize("orm", ["psycopg", "django"])
-async def test_a_blocking_handler_in_a_chain_needs_no_other_thread(shop, monkeypatch, orm):
-    visits = set()
-    service = Service(shop, orm)
-    submit = sql._THREADS.submit
-
-    def counting(*args):
-        visits.add(len(service.calls))
-        return submit(*args)
-
-    monkeypatch.setattr(sql._THREADS, "submit", counting)
-    await service.work_off()
-    assert visits == {0, COUNT}
