@@ -1,4 +1,5 @@
 import os
+import sys
 
 from fastapi.testclient import TestClient
 from shop import api, events, shipped
@@ -9,5 +10,5 @@ if os.fork() == 0:
         client.post("/orders/2")
         while not shipped:
             pass
-    os._exit(0)
+    sys.exit()
 os.wait()
