@@ -1,0 +1,1 @@
+raise ModuleNotFoundError("No module named 'aiokafka'", name="aiokafka")  # as if it were not installed
