@@ -284,7 +284,7 @@ async def test_a_former_owner_of_keys_commits_nothing_and_holds_no_key(rows):
     async with rows.process(ordered_by="key", transactional=True, workers=2) as process:
         await process.put("a1", "b1", "c1")
         plain, shared, waiting = await process.take(3)
-        await process.source.reader._shards.close()
+        await process.source.reader._shards._tasks.close()
         await rows.db.sql("delete from streamfw.member")
         assert not await process.source._table.write(
             [update_for_outcome(waiting, RELEASE, has_dead_letters=True)._replace(delay=LONG)]

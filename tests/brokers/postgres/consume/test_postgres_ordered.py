@@ -355,7 +355,7 @@ async def test_a_former_member_settles_nothing_but_a_success(on: Kit, outcome: o
     first = await _ordered(on, pump=RecordingPump())
     await _publish(on, b"a1")
     (old,) = await fetch(first)
-    await _shards(first).close()
+    await _shards(first)._tasks.close()
     await _time_passes(on)
     await _ordered(on)
     # Before the successor has claimed anything: the membership alone fences.
@@ -410,7 +410,7 @@ async def test_a_locked_row_is_waited_for_and_not_overtaken(on: Kit) -> None:
     await _publish(on, b"a1", b"a2")
     old = await fetch(first, 1)
     async with first.transaction(old):
-        await _shards(first).close()
+        await _shards(first)._tasks.close()
         await _time_passes(on)
         successor = await _ordered(on)
         await _publish(on, b"b1")
