@@ -166,7 +166,7 @@ async def test_waiting_acknowledgements_are_sent_at_once_when_their_source_stops
     queue = BatchedQueue(batcher)
     queue.batch_acks(True)
     began = now()
-    acknowledging = await started(queue.acknowledge([SimpleNamespace(id=1, claim=Claim(1, 0))], ()))
+    acknowledging = await started(batcher.acknowledge([SimpleNamespace(id=1, claim=Claim(1, 0))], ()))
     queue.batch_acks(still_batches)
     assert await acknowledging == 1
     assert (now() - began >= MAX_ACK_DELAY) is still_batches
