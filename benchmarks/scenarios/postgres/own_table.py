@@ -55,7 +55,7 @@ class OwnTable(Backlog):
             sql = TableSql(
                 self.source, await read_table_info(lambda sql, values: connection.fetchval(sql, *values), TABLE)
             )
-            claim, finish = ClaimSql(sql, {"payload": "bytea"}).claim_by_lease(), SettleSql(sql, None).finish_sql
+            claim, finish = ClaimSql(sql, {"payload": "bytea"}).lease_claim(None), SettleSql(sql, None).finish_sql
             with tally.window:
                 while tally.count < tally.rows:
                     values = CLAIM, MAX_BODY, secrets.randbits(62) | 1, LEASE, None

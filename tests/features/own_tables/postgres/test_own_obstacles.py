@@ -55,7 +55,7 @@ async def test_an_ordered_claim_takes_no_step_for_a_key_without_a_due_row(databa
     await fill(db, 500, "n")
     await db.execute("update job set run_at = 'infinity'")
     async with opened(database, jobs("lease"), ordered_by="key") as source:
-        explain = f"explain (analyze) {source._table.claims.claim_keys_by_lease()}"
+        explain = f"explain (analyze) {source._table.claims.lease_claim(True)}"
         plan = "".join(row[0] for row in await db.fetch(explain, 10, 0, 1, 1, None, [], [], float("inf")))
     assert max(map(int, re.findall(r"loops=(\d+)", plan))) == 1
 
