@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from streamfw_postgres.embedded.sharing import ServerUser
-from streamfw_postgres.embedded.steps import EmbeddedError, Steps, run
+from streamfw_postgres.embedded.steps import EmbeddedError, Steps
+from tests.services.steps import run
 
 __all__ = [
     "Service",

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from streamfw_postgres.embedded.steps import Steps, run
+from streamfw_postgres.embedded.steps import Steps
 
 from . import _kafka_admin as admin
 from . import _kafka_nodes as nodes
@@ -25,6 +25,7 @@ from ._certificates import make_certificates
 from ._homes import Service, free_port, register, remembered, run_directory, running
 from ._kafka_java import Java, KafkaServerError, locked, programs
 from ._kafka_nodes import Login, Node
+from .steps import run
 
 __all__ = ["ONE", "THREE", "Cluster", "Kafka", "Kind", "ready_programs"]
 

@@ -5,12 +5,13 @@ The nodes have the server's default timeouts.
 
 from pathlib import Path
 
-from streamfw_postgres.embedded.steps import Steps, run
+from streamfw_postgres.embedded.steps import Steps
 
 from ._homes import Service, register
 from ._rabbit_control import evaluate, term
 from ._rabbit_node import USER, Node
 from ._rabbit_service import Rabbit
+from .steps import run
 
 __all__ = ["OwnCluster", "RabbitCluster"]
 

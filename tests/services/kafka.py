@@ -17,14 +17,13 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from streamfw_postgres.embedded.steps import run
-
 from . import _kafka_nodes as nodes
 from ._homes import fail, run_directory, running
 from ._kafka_cluster import ONE, THREE, Cluster, Kafka, Kind, ready_programs
 from ._kafka_java import KafkaServerError
 from ._kafka_nodes import Login, Node
 from .proxy import Proxy
+from .steps import run
 
 __all__ = ["ONE", "THREE", "Kafka", "Kind", "Login", "OwnKafka", "java_tool", "own", "run_directory", "shared"]
 

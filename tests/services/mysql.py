@@ -24,12 +24,13 @@ from urllib.parse import quote, unquote, urlsplit
 import psutil
 import pymysql
 
-from streamfw_postgres.embedded.steps import Steps, run
+from streamfw_postgres.embedded.steps import Steps
 
 from ._certificates import make_certificates
 from ._children import ServerProcess, has_ended
 from ._command import run_with
 from ._homes import Service, fail, free_port, register, remembered, run_directory, running
+from .steps import run
 
 __all__ = ["MySql", "OwnMySql", "own", "shared"]
 

@@ -32,11 +32,12 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.embedded.binaries import Account, unprivileged_account, wheel_binaries
 from streamfw_postgres.embedded.server import PostgresServer, ServerState
-from streamfw_postgres.embedded.steps import EmbeddedError, Steps, run
+from streamfw_postgres.embedded.steps import EmbeddedError, Steps
 
 from ._certificates import make_certificates
 from ._homes import Service, fail, free_port, register, remembered, run_directory, running
 from ._postgres_clusters import PASSWORD, new_cluster
+from .steps import run
 
 __all__ = [
     "NEWEST",
@@ -242,8 +243,7 @@ class _Service(Service):
             account=account,
             password=cheap_verifier(password) if self._is_shared else password,
             port=int(remembered(self.home / "port", lambda: str(free_port()))),
-            listen="127.0.0.1",
-            settings=settings,
+            settings={"listen_addresses": "127.0.0.1", **settings},
             sync=self._fsync,
         )
 

@@ -16,13 +16,12 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from streamfw_postgres.embedded.steps import run
-
 from ._homes import Service, fail, run_directory, running
 from ._rabbit_cluster import OwnCluster, RabbitCluster
 from ._rabbit_control import RabbitServerError
 from ._rabbit_service import Rabbit, RabbitService, closing, external
 from ._rabbit_vhosts import ByControl, ByManagement, Manager, new_password, permissions
+from .steps import run
 
 __all__ = [
     "OwnCluster",

@@ -7,9 +7,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from streamfw_postgres.embedded.steps import run
 from tests.helpers import eventually_blocking
 from tests.services._rabbit_node import Node
+from tests.services.steps import run
 
 STARTER = """
 import sys

@@ -27,9 +27,10 @@ from streamfw_postgres.embedded.binaries import Account, unprivileged_account
 from streamfw_postgres.embedded.connecting import EmbeddedServer, embedded
 from streamfw_postgres.embedded.server import PostgresServer, ServerState
 from streamfw_postgres.embedded.sharing import ServerUser
-from streamfw_postgres.embedded.steps import EmbeddedError, Steps, open_lock_file, run, try_lock
+from streamfw_postgres.embedded.steps import EmbeddedError, Steps, open_lock_file, try_lock
 from tests.helpers import eventually
 from tests.services.postgres import crash_server, free_port
+from tests.services.steps import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("embedded")]
 
@@ -636,7 +637,7 @@ def test_an_interrupted_start_gives_the_turn_back_at_once(home: Path, monkeypatc
 
     user = ServerUser(home, timeout=0.0)
     with monkeypatch.context() as patch:
-        patch.setattr("streamfw_postgres.embedded.steps.time.sleep", interrupted)
+        patch.setattr("tests.services.steps.time.sleep", interrupted)
         with pytest.raises(KeyboardInterrupt) as caught:
             run(user.join(_forever))
     run(user.leave(_nothing))
