@@ -65,7 +65,7 @@ async def test_a_restore_under_a_running_reader(own_postgres, caplog):
     await eventually(lambda: admin("fetchval", f"select not active from {SLOTS}"))
     link = await own_postgres.facts.connect(server_settings={"replication": "database"})
     stream = reader.ReplicationStream(link, 1000, 60)
-    await stream.start(slot, {"proto_version": "1", "publication_names": slot}, 2**40)
+    await stream.start(slot, slot, 2**40)
     await stream.close()
     await eventually(lambda: admin("fetchval", f"select not active from {SLOTS}"))
     with pytest.raises(Exception, match="beyond the end") as caught:
