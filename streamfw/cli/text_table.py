@@ -3,7 +3,7 @@
 If its longest words do not fit side by side, it is wider than the terminal, as the output of ``ps`` or ``psql`` is.
 """
 
-from typing import override
+from typing import Final, override
 
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
@@ -12,6 +12,8 @@ from rich.table import Table
 from rich.text import Text
 
 from streamfw.util.printable import one_line
+
+_LONGEST_WORD: Final = 255  # A longer one is no id or name, and is broken, or it would widen every row.
 
 
 class TextTable(Table):
@@ -30,8 +32,8 @@ class TextTable(Table):
         for column in self.columns:
             words = [str(cell).split() for cell in (column.header, *column.cells)]
             longest = max((cell_len(word) for cell in words for word in cell), default=0)
-            column.min_width = min(longest, options.max_width)
-            column.no_wrap = longest < options.max_width and all(len(cell) <= 1 for cell in words)
+            column.min_width = min(longest, _LONGEST_WORD)
+            column.no_wrap = longest <= _LONGEST_WORD and all(len(cell) <= 1 for cell in words)
         least_width = sum(column.min_width or 0 for column in self.columns) + 2 * len(self.columns)
         if least_width > options.max_width:
             self.padding = 0  # one space still parts the columns

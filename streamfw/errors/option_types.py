@@ -14,6 +14,7 @@ from typing import Annotated, Literal, get_args, get_origin
 import msgspec
 from msgspec import Meta
 
+from streamfw.util.aliases import without_aliases
 from streamfw.util.remedies import seconds_remedy
 
 Count = Annotated[int, Meta(ge=1)]
@@ -40,38 +41,44 @@ def wrong_options(options: msgspec.Struct) -> Iterator[tuple[str, object, str]]:
 
     Each field is converted by itself, because msgspec stops at the first error.
     """
-    for field in _checked_fields(type(options)):
-        value = getattr(options, field.name)
-        if value is not field.default and not is_allowed(value, field.type):
-            yield field.name, value, requirement_of(field.type, value)
+    for name, default, annotation in _checked_fields(type(options)):
+        value = getattr(options, name)
+        if value is not default and not is_allowed(value, annotation):
+            yield name, value, requirement_of(annotation, value)
 
 
 def is_allowed(value: object, annotation: object) -> bool:
     """Return whether `value` can be used, unconverted, as an option with this annotation."""
+    return _objection_to(value, annotation) is None
+
+
+def _objection_to(value: object, annotation: object) -> str | None:
     if isinstance(value, Decimal):  # msgspec would convert it, but it cannot be added to a time
-        return False
+        return "a Decimal is not allowed"
     try:
         # msgspec refuses subclasses of float, such as numpy's.
         msgspec.convert(float(value) if isinstance(value, float) else value, annotation)
-    except msgspec.ValidationError, UnicodeError:
-        return False
-    return True
+    except (msgspec.ValidationError, UnicodeError) as error:
+        return str(error)
+    return None
 
 
-def requirement_of(annotation: object, value: object = None) -> str:
-    """Return what an option needs, such as "a whole number from 1 to 16 is needed", with a remedy for its `value`."""
+def requirement_of(annotation: object, value: object) -> str:
+    """Return what an option needs instead of `value`, such as "a whole number from 1 to 16 is needed"."""
     if choices := choices_of(annotation):
-        return f"one of {', '.join(choices)} is needed"
+        return f"one of {', '.join(map(str, choices))} is needed"
     member = _members_of(annotation)[0]
-    base, meta = get_args(member) or (member, Meta())
+    base, *markers = get_args(member) or (member, Meta())
     remedy = seconds_remedy(value) if base is float else ""
-    if meta.description:
-        return f"{meta.description}{remedy}"
-    if meta.le is not None:
-        return f"{_TYPES_IN_WORDS[base]} from {meta.ge} to {meta.le} is needed{remedy}"
-    if meta.ge is not None:
-        return f"{_TYPES_IN_WORDS[base]} of at least {meta.ge} is needed{remedy}"
-    return f"{_TYPES_IN_WORDS[base]} is needed{remedy}"
+    match markers:
+        case [Meta(description=str(description))]:
+            return f"{description}{remedy}"
+        case [meta] if base in _TYPES_IN_WORDS and meta == Meta():
+            return f"{_TYPES_IN_WORDS[base]} is needed{remedy}"
+        case [Meta(ge=int() | float() as low, le=high, lt=None, multiple_of=None)]:
+            bounds = f"of at least {low}" if high is None else f"from {low} to {high}"
+            return f"{_TYPES_IN_WORDS[base]} {bounds} is needed{remedy}"
+    return f"{_objection_to(value, annotation)}{remedy}"
 
 
 def choices_of(annotation: object) -> list[str]:
@@ -80,7 +87,7 @@ def choices_of(annotation: object) -> list[str]:
     return [choice for literal in literals for choice in get_args(literal)]
 
 
-def is_checked(annotation: object) -> bool:
+def _is_checked(annotation: object) -> bool:
     """Return whether this module judges such an option. Objects, functions and free text have their own checks."""
     members = _members_of(annotation)
     return len(members) == 1 and (members[0] in (bool, int, float) or get_origin(members[0]) in (Literal, Annotated))
@@ -93,5 +100,7 @@ def _members_of(annotation: object) -> list[object]:
 
 
 @cache
-def _checked_fields(options: type[msgspec.Struct]) -> list[msgspec.structs.FieldInfo]:
-    return [field for field in msgspec.structs.fields(options) if is_checked(field.type)]
+def _checked_fields(options: type[msgspec.Struct]) -> list[tuple[str, object, object]]:
+    """Return the name, the default and the annotation of each field that this module judges."""
+    fields = [(field.name, field.default, without_aliases(field.type)) for field in msgspec.structs.fields(options)]
+    return [(name, default, annotation) for name, default, annotation in fields if _is_checked(annotation)]

@@ -14,7 +14,9 @@ from tests.brokers.kafka.kafka_kit import desk, new_name
 from tests.services.kafka import Kafka
 
 
-def delete_before(monkeypatch: pytest.MonkeyPatch, kafka: Kafka, name: str, cluster: Cluster, step: str) -> list[str]:
+def delete_before(
+    monkeypatch: pytest.MonkeyPatch, kafka: Kafka, name: str, cluster: Cluster, step: str, recreate: bool = False
+) -> list[str]:
     """Delete a topic just before the first call of a step. The returned list has its name from then on."""
     deleted: list[str] = []
     owners = {"earliest_offsets": cluster, "latest_offsets": cluster, "send_request": cluster.nodes}
@@ -25,7 +27,7 @@ def delete_before(monkeypatch: pytest.MonkeyPatch, kafka: Kafka, name: str, clus
         if not deleted and (step != "send_request" or isinstance(arguments[0], OffsetRequest)):
             deleted.append(name)
             await kafka.delete_topic(name)
-            if step == "_read_spans":
+            if recreate:
                 await kafka.create_topic(name, 1)
         return await original(*arguments, **options)
 
@@ -53,9 +55,9 @@ def see_only(monkeypatch: pytest.MonkeyPatch, cluster: Cluster, topics: list[str
         ("earliest_offsets", False),
         ("latest_offsets", False),
         ("send_request", False),
-        ("_first_record_ages", False),
+        ("_read_spans", False),
         ("latest_offsets", True),
-        ("_first_record_ages", True),
+        ("_read_spans", True),
     ],
 )
 async def test_a_deleted_topic_is_left_out(
@@ -79,7 +81,7 @@ async def test_a_topic_that_is_created_again_is_not_waited_for(kafka: Kafka, mon
     kept, doomed = await filled(kafka, 3, 1), await filled(kafka, 3, 1)
     async with desk(kafka.url) as asked:
         see_only(monkeypatch, asked.cluster, [kept, doomed], [])
-        deleted = delete_before(monkeypatch, kafka, doomed, asked.cluster, "_read_spans")
+        deleted = delete_before(monkeypatch, kafka, doomed, asked.cluster, "_read_spans", recreate=True)
         ages = {one.name: one.oldest for one in await queues.read_queues(asked.cluster)}
     assert deleted
     assert ages[kept]
