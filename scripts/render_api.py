@@ -19,6 +19,8 @@ from pathlib import Path
 
 from option_tables import TABLE, plain_table
 
+from streamfw.util.signatures import signature_of
+
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 ENTRY = re.compile(r"^(?P<indent> *)- \*\*(?P<name>[\w.]+)\*\*.*")
 VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
@@ -50,7 +52,7 @@ def signature(value: object) -> str:
     """Return the required parameters of a function, with dots for its optional ones. A class has none."""
     if not inspect.isfunction(value):
         return ""
-    parameters = [one for one in inspect.signature(value).parameters.values() if one.name != "self"]
+    parameters = [one for one in signature_of(value).parameters.values() if one.name != "self"]
     words = [one.name for one in parameters if one.default is one.empty and one.kind not in VARIADIC]
     if len(words) < len(parameters):
         words.append("...")

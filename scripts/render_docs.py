@@ -100,7 +100,8 @@ With `enabled = false`, the subscriber does not run. An app without handlers ign
 ## Brokers
 
 `[brokers.NAME]` has a `url`, whose scheme chooses the [kind of broker](../contents.md#brokers), and that broker's
-options. Except in memory, an option can also stand in the URL's query: `sqlite:///shop.db?lease=10`. In code, write
+options. Except in memory, an option can also stand in the URL's query: `sqlite:///shop.db?lease=10`. Do not put it
+there if SQLAlchemy or redis-py shares the URL, because they refuse streamfw's options. In code, write
 `App(broker=KafkaBroker(url, linger=0.01))`.
 
 A broker passes no keyword arguments on to its client library, and takes no existing client, pool or `SSLContext`.
