@@ -1,37 +1,29 @@
-"""Refuses a body that is nested too deeply to be decoded.
+"""Refuses JSON that is nested too deeply to be decoded.
 
 The stack limits the depth, and the decoder needs five times as much of it as the encoder. So a value can be encoded
 that would only become a dead letter.
 """
 
-from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
-DECODABLE_LEVELS: Final = 20_000  # with the usual stack of 8 MiB
-
-# For each format, the bytes that cannot begin a list or a mapping.
-_NOT_OPENING_IN_JSON: Final = bytes(set(range(256)) - set(b"[{"))
-_NOT_OPENING_IN_MSGPACK: Final = bytes(set(range(256)) - {*range(0x80, 0xA0), *range(0xDC, 0xE0)})
+MIN_DEEP_BYTES: Final = 40_000  # the brackets of 20,000 levels, which the usual stack of 8 MiB can decode
+_USUAL_LEVELS: Final = 16
+_SQUARE_BRACKETS: Final = bytes.maketrans(b"{}", b"[]")
+_OTHER_BYTES: Final = bytes(set(range(256)) - set(b"[]{}"))
 
 
 def refuse_deep_json(body: bytes) -> None:
-    """Raise `ValueError` if this JSON is nested too deeply."""
-    _refuse_if_too_deep(body, _NOT_OPENING_IN_JSON, msgspec.json.decode)
-
-
-def refuse_deep_msgpack(body: bytes) -> None:
-    """Raise `ValueError` if this MessagePack is nested too deeply."""
-    _refuse_if_too_deep(body, _NOT_OPENING_IN_MSGPACK, msgspec.msgpack.decode)
-
-
-def _refuse_if_too_deep(body: bytes, not_opening: bytes, decode: Callable[[bytes], object]) -> None:
-    if len(body.translate(None, not_opening)) <= DECODABLE_LEVELS:
-        return
+    """Raise `ValueError` if this JSON is nested too deeply. A flat body is not decoded for that."""
+    brackets = body.translate(_SQUARE_BRACKETS, _OTHER_BYTES)
+    for _ in range(_USUAL_LEVELS):
+        if len(brackets) < MIN_DEEP_BYTES:
+            return
+        brackets = brackets.replace(b"[]", b"")  # removes the innermost level
     try:
-        decode(body)
+        msgspec.json.decode(body)
     except RecursionError:
         raise ValueError("it is nested too deeply to be decoded: send a flat list instead") from None
-    except msgspec.DecodeError, TypeError:
-        pass  # A handler's type may allow what decoding without a type does not.
+    except msgspec.DecodeError:
+        pass  # A handler's type may allow what decoding without a type does not, such as a huge number.

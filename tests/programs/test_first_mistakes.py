@@ -14,9 +14,8 @@ def errors_of(project, *arguments):
     return process.errors
 
 
-@pytest.mark.parametrize("codec", ["json", "msgpack"])
-def test_a_body_that_is_too_deep_to_decode_is_refused_at_the_publish(project, codec):
-    refusal, *lengths = project.run("python", "deep.py", codec).splitlines()
+def test_a_body_that_is_too_deep_to_decode_is_refused_at_the_publish(project):
+    refusal, *lengths = project.run("python", "deep.py").splitlines()
     assert "nested too deeply" in refusal
     assert lengths == ["1", "60000", "1"]
 

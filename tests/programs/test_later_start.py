@@ -17,8 +17,13 @@ def test_run_while_a_thread_publishes(project, sqlite):
     assert shipped == [f"shipped {order}" for order in range(200)]
 
 
+def test_the_options_of_a_command_after_a_publish(project, sqlite):
+    printed = project.run("streamfw", "run", "at_import:app", "--only", "ship", "--until-empty")
+    assert printed.splitlines() == ["shipped 1"]
+
+
 def test_tests_do_not_depend_on_their_order(project, sqlite):
-    assert "6 passed" in project.run("pytest")
+    assert "8 passed" in project.run("pytest")
 
 
 def test_a_lifespan_in_a_fork_after_a_publish(project):

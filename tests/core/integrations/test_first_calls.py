@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -17,6 +17,7 @@ from streamfw.app import application, arguments
 from streamfw.engine.assembly.builder import AppBuilder
 from streamfw.errors import NotRunning
 from streamfw.integrations.sync import SyncApp
+from tests.helpers import eventually_blocking
 
 forks = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
@@ -111,14 +112,41 @@ def test_two_objects_for_one_app_start_it_once(events, monkeypatch):
     assert gate.calls == 1
 
 
-def test_of_two_threads_that_run_an_app_one_is_refused(events, monkeypatch):
+def test_a_start_takes_over_from_a_first_publish_in_another_thread(events, monkeypatch):
     async def run():
-        with pytest.raises(NotRunning, match="runs already"):
-            async with events.app.running():
-                pass
+        async with events.app.running():
+            await events.app.publish("orders", 2)
+
+    def publish():
+        with suppress(NotRunning):  # the start may end the publish's run at once
+            events.publish("orders", 1)
 
     gate = Gate(monkeypatch, application, "AppRun")
-    gate.race(lambda: events.publish("orders", 1), lambda: asyncio.run(run()))
+    with ThreadPoolExecutor(2) as threads:
+        publishing = threads.submit(publish)
+        assert gate.reached.wait(60)
+        running = threads.submit(asyncio.run, run())
+        eventually_blocking(lambda: events.app._background.is_giving_way)
+        gate.open.set()
+        publishing.result()
+        running.result()
+    assert gate.calls == 2
+
+
+def test_of_two_threads_that_run_an_app_one_is_refused(events, monkeypatch):
+    refused = threading.Event()
+
+    async def first():
+        async with events.app.running():
+            assert await asyncio.to_thread(refused.wait, 60)
+
+    async def second():
+        with pytest.raises(NotRunning, match="runs already"):
+            await events.app.running().__aenter__()
+        refused.set()
+
+    gate = Gate(monkeypatch, application, "AppRun")
+    gate.race(lambda: asyncio.run(first()), lambda: asyncio.run(second()))
     assert gate.calls == 1
 
 

@@ -568,7 +568,7 @@ async def test_what_memory_cannot_honour_is_refused() -> None:
     @subscriber("log")
     async def follow(order: Order, offset: Offset) -> None: ...
 
-    with pytest.raises(ExceptionGroup, match=r"transactional=True: memory has no transactions.*live=True"):
+    with pytest.raises(ExceptionGroup, match=r"transactional=True needs a database.*live=True"):
         async with TestApp(App(ship)):
             pass
     with pytest.raises(ExceptionGroup) as caught:

@@ -1,8 +1,6 @@
 import asyncio
-import sys
 
 from streamfw import App, subscriber
-from streamfw.codec import JsonCodec, MsgpackCodec
 from streamfw.errors import PublishError
 
 handled = asyncio.Queue[int]()
@@ -21,8 +19,7 @@ def nested(levels):
 
 
 async def main():
-    codec = JsonCodec() if sys.argv[1] == "json" else MsgpackCodec()
-    async with App(climb, broker="memory://", codec=codec).running() as app:
+    async with App(climb, broker="memory://").running() as app:
         try:
             await app.publish("trees", nested(60_000))
         except PublishError as error:

@@ -1,3 +1,6 @@
+from contextlib import asynccontextmanager
+
+import anyio
 from fastapi import FastAPI
 
 from streamfw import App, subscriber
@@ -13,7 +16,18 @@ async def ship(order: int) -> None:
     print("shipped", order)
 
 
-app = App(ship, name="shop")
+@subscriber("mails")
+async def mail(order: int) -> None:
+    print("mailed", order)
+
+
+@asynccontextmanager
+async def with_tasks(app):
+    async with anyio.create_task_group():
+        yield
+
+
+app = App(ship, mail, name="shop", lifespan=with_tasks)
 events = SyncApp(app, subscribe=False)
 api = FastAPI(lifespan=lifespan(app))
 
