@@ -19,11 +19,14 @@ if TYPE_CHECKING:
 
 _PACKAGES: Final = Path(__file__).parents[2]
 _CREATED_TABLE: Final = re.compile(r"^create (?:unlogged )?table (?:if not exists )?(?:\{schema\}\.)?(\w+)", re.M)
-# For each table of Postgres: its schema, its name, the table whose partition it is or else its name again, and whether
-# it has the column by which we know our tables of applied migrations.
+# Our tables of applied migrations, known by a column. This runs in any project, also on Postgres 11 or on Redshift.
+_VERSION_TABLES: Final = """
+select n.nspname, c.relname from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+join pg_catalog.pg_attribute a on a.attrelid = c.oid where a.attname = 'compatible_from'"""
+# For each table: its schema, its name, the table whose partition it is or else its name again, and whether the search
+# path finds it.
 _POSTGRES_TABLES: Final = """
-select n.nspname, c.relname, root.relname,
-  exists (select from pg_catalog.pg_attribute where attrelid = c.oid and attname = 'compatible_from')
+select n.nspname, c.relname, root.relname, pg_table_is_visible(c.oid)
 from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
 join pg_catalog.pg_class root on root.oid = coalesce(pg_partition_root(c.oid), c.oid) where c.relkind in ('r', 'p')"""
 
@@ -32,21 +35,21 @@ def _tables_created_in(folder: Path) -> set[str]:
     return {name for file in folder.glob("*.sql") for name in _CREATED_TABLE.findall(file.read_text("utf-8"))}
 
 
-def _find_postgres_tables(connection: Connection) -> set[tuple[str, str]]:
-    """Return the schema and the name of each of our tables.
+def _find_postgres_tables(connection: Connection) -> dict[tuple[str, str], bool]:
+    """Return the schema and the name of each of our tables, and whether the search path finds it.
 
     Their names are common, and a user's tables may share their schema. So a name counts only if its part is migrated.
     """
-    tables = connection.exec_driver_sql(_POSTGRES_TABLES).all()
     names_by_version_table = {
         "migration" if part.name == "queues" else f"{part.name}_migration": _tables_created_in(part)
         for part in (_PACKAGES / "streamfw_postgres/migrations").iterdir()
     }
     ours: set[tuple[str, str]] = set()
-    for schema, name, _, has_versions in tables:
-        if has_versions and name in names_by_version_table:
+    for schema, name in connection.exec_driver_sql(_VERSION_TABLES):
+        if name in names_by_version_table:
             ours.update((schema, created) for created in (name, *names_by_version_table[name]))
-    return {(schema, name) for schema, name, root, _ in tables if (schema, root) in ours}
+    tables = connection.exec_driver_sql(_POSTGRES_TABLES).all() if ours else []
+    return {(schema, name): is_visible for schema, name, root, is_visible in tables if (schema, root) in ours}
 
 
 def _hide_our_tables(context: AutogenContext, _operations: object) -> PriorityDispatchResult:
@@ -56,7 +59,9 @@ def _hide_our_tables(context: AutogenContext, _operations: object) -> PriorityDi
     connection = context.connection
     assert connection is not None
     default_schema = connection.dialect.default_schema_name
-    on_postgres = _find_postgres_tables(connection) if connection.dialect.name == "postgresql" else set()
+    on_postgres = _find_postgres_tables(connection) if connection.dialect.name == "postgresql" else {}
+    # Alembic names no schema for a table that the search path finds.
+    schema_of_visible = {name: schema for (schema, name), is_visible in on_postgres.items() if is_visible}
     prefixed = _tables_created_in(_PACKAGES / "streamfw_sqlite/migrations")
     prefixed |= _tables_created_in(_PACKAGES / "streamfw_mysql/migrations")
     # If a table with a model were hidden, Alembic would create it again.
@@ -64,7 +69,7 @@ def _hide_our_tables(context: AutogenContext, _operations: object) -> PriorityDi
     run_other_filters = context.run_name_filters
 
     def run_name_filters(name: str | None, type_: NameFilterType, parent_names: NameFilterParentNames) -> bool:
-        table = (parent_names.get("schema_name") or default_schema, name)
+        table = (parent_names.get("schema_name") or schema_of_visible.get(name or "", default_schema), name)
         if type_ == "table" and (name in prefixed or table in on_postgres) and table not in modelled:
             return False
         return run_other_filters(name, type_, parent_names)
