@@ -30,6 +30,11 @@ def finish_the_deploy(project, old_worker):
     old_worker.until(lambda: has_given_back(old_worker))
     old_worker.stop()
     assert results(project, ids) == WAITING
+    assert project.run("python", "web.py", "render").split() == ids[-1:], "the unique call still waits"
+    shown = project.run(*DJANGO, "streamfw", "jobs", "show", ids[0])
+    assert "during a deploy" in shown
+    assert "attempt 1 on" not in shown
+    assert "requeue" not in old_worker.errors
     new_worker = project.start(*DJANGO, "streamfw", "run")
     new_worker.until(lambda: not any(line.startswith(("READY", "RUNNING")) for line in results(project, ids)))
     new_worker.stop()
@@ -43,6 +48,7 @@ def test_on_sqlite_while_the_files_of_the_old_worker_are_replaced(project):
     shutil.copytree(project.folder / "new", project.folder / "old", dirs_exist_ok=True)
     finish_the_deploy(project, worker)
     assert "cannot import name 'notify'" in worker.errors
+    assert 'reports.py", line 3' in worker.errors
 
 
 @pytest.mark.postgres

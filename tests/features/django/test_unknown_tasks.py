@@ -28,3 +28,13 @@ def test_a_task_that_no_worker_has_fails_an_hour_after_its_first_try(project, sq
 
     project.run(*DJANGO, "streamfw", "dlq", "requeue", "tasks.default.default.dead", "--all")
     assert let_pass(0) == ["READY 1 True ['UnknownTask'] None"] * 3
+
+
+@pytest.mark.slow
+def test_a_waiting_call_stores_nothing_that_0_11_0_takes_for_an_error_or_an_attempt(project, sqlite):
+    project.use_broker("django://")
+    set_up(project, SQLITE)
+    project.run("python", "web.py", "render")
+    project.run(*DJANGO, "streamfw", "run", "--until-empty", RELEASE="old")
+    ((stored,),) = sqlite.execute("select history from streamfw_job where history is not null").fetchall()
+    assert {(run.get("error_class"), run["counted"]) for run in json.loads(stored)} == {(None, False)}

@@ -9,9 +9,7 @@ import logging
 from itertools import takewhile
 from typing import Final
 
-from streamfw.errors.job_tracebacks import class_path
-from streamfw.jobs.history import Run
-from streamfw.outcome import Retry
+from streamfw.jobs.history import GivenBack, Run
 
 from .api import Task
 from .registry import UnknownTask, find_task
@@ -20,17 +18,8 @@ logger = logging.getLogger("streamfw")
 _MAX_WAIT_SECONDS: Final = 3600.0
 
 
-class WaitsForWorker(Retry):
-    """This worker lacks the task. The path of this class is stored in the job's history, so do not move it."""
-
-
-def was_given_back(run: Run) -> bool:
-    """Return whether a worker that lacks the task has given its call back. That is no attempt, and no error."""
-    return run.error_class == class_path(WaitsForWorker)
-
-
 def find_task_or_wait(path: str, history: list[Run]) -> Task:
-    """Return the task at a path, or raise `WaitsForWorker`. After an hour of that, raise what `find_task` raises.
+    """Return the task at a path, or raise `GivenBack`. After an hour of that, raise what `find_task` raises.
 
     `history` ends with the current run.
     """
@@ -39,12 +28,12 @@ def find_task_or_wait(path: str, history: list[Run]) -> Task:
     # An `ImportError`: a deploy has replaced the files, and a new module needs a new name from an imported one.
     except (UnknownTask, ImportError) as error:
         *earlier, current = history
-        given_back = list(takewhile(was_given_back, reversed(earlier)))
+        given_back = list(takewhile(lambda run: run.given_back, reversed(earlier)))
         waited = current.started - given_back[-1].started if given_back else 0.0
         if waited >= _MAX_WAIT_SECONDS:
             raise
-        outcome = WaitsForWorker(min(max(waited / 2, 1.0), 60.0), counted=False)
-        outcome.error = f"waits up to an hour for a worker that has its task: {error}"
+        outcome = GivenBack(min(max(waited / 2, 1.0), 60.0))
+        outcome.reason = f"waits up to an hour for a worker that has its task, as is usual during a deploy: {error}"
         if not given_back:
-            logger.warning("a call of %r %s", path[:200], outcome.error)
+            logger.warning("a call of %r %s", path[:200], outcome.reason, exc_info=isinstance(error, ImportError))
         raise outcome from None

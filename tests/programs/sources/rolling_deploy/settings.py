@@ -10,5 +10,5 @@ INSTALLED_APPS = ["shop", "streamfw.integrations.django"]
 DATABASES = {"default": json.loads(os.environ["DATABASE"])}
 OPTIONS = {"attempts": 1}
 if os.environ["RELEASE"] == "new":
-    OPTIONS["tasks"] = {"shop.reports.render": {"run_in": "process"}}
+    OPTIONS["tasks"] = {"shop.reports.render": {"run_in": "process", "unique": True}}
 TASKS = {"default": {"BACKEND": "streamfw.integrations.django.tasks.Backend", "OPTIONS": OPTIONS}}

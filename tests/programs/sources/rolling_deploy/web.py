@@ -1,4 +1,7 @@
-"""``web.py enqueue`` enqueues the new tasks and prints their ids. ``web.py show ID..`` prints their results."""
+"""``web.py enqueue`` enqueues the new tasks and prints their ids. ``web.py show ID..`` prints their results.
+
+``web.py render`` enqueues only the unique task.
+"""
 
 import sys
 from datetime import timedelta
@@ -14,6 +17,8 @@ from shop.tasks import notify  # noqa: E402
 if sys.argv[1] == "enqueue":
     delayed = notify.using(run_after=timezone.now() + timedelta(milliseconds=1))
     print(notify.enqueue().id, delayed.enqueue().id, render.enqueue().id)
+elif sys.argv[1] == "render":
+    print(render.enqueue().id)
 
 for id in sys.argv[2:]:
     result = notify.get_backend().get_result(id)
