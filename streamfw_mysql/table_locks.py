@@ -37,7 +37,7 @@ async def run_between_transactions(
     # The server's limit applies if the watcher fails.
     session_id = (await link.send(["set lock_wait_timeout = 1", "select connection_id()"])).rows[0][0]
     deadline = time.monotonic() + patience
-    while time.monotonic() < deadline:
+    while True:
         running = asyncio.create_task(link.run(step, doing, timeout))
         try:
             with suppress(BrokerError):
@@ -49,6 +49,8 @@ async def run_between_transactions(
                 raise
         finally:
             running.cancel()
+        if time.monotonic() >= deadline:
+            break
         await asyncio.sleep(_RETRY_SECONDS)  # let the sessions that waited behind us go first
 
     sessions = "this user needs the right `process` to see them"

@@ -2,6 +2,7 @@
 
 import asyncio
 import enum
+from unittest.mock import AsyncMock
 
 import pymysql
 import pytest
@@ -12,7 +13,8 @@ from streamfw import App, subscriber
 from streamfw.administration import pausing
 from streamfw.errors import BrokerRefused, StreamError
 from streamfw.integrations.sync import SyncApp
-from streamfw_mysql import MySqlBroker
+from streamfw_mysql import MySqlBroker, table_locks
+from streamfw_mysql.broker import migrate
 from streamfw_mysql.dialect import sql_literal
 from tests.core.kept_broker import runner
 from tests.helpers import eventually
@@ -26,8 +28,23 @@ def test_migrate_shows_its_plan_and_creates_the_tables_once(mysql, url):
 
     assert "create table" in migrate("--plan").lower()
     assert not mysql.sql("show tables")
-    assert migrate().endswith("the tables were created\n")
+    assert migrate().endswith("the tables were migrated\n")
     assert migrate().endswith("the tables are up to date\n")
+    mysql.sql("drop table streamfw_pause")
+    assert migrate().endswith("the tables were migrated\n")
+
+
+async def test_opening_a_connection_tries_a_locked_migration_only_once(mysql, url, monkeypatch):
+    """A command such as `pause` opens several connections, and must not wait for the lock that it is to free."""
+    broker = MySqlBroker(url, auto_migrate=True)
+    await migrate(broker)
+    mysql.sql("drop index streamfw_job_list_task on streamfw_job")
+    watch = AsyncMock(wraps=table_locks._interrupt_if_waiting)
+    monkeypatch.setattr(table_locks, "_interrupt_if_waiting", watch)
+    with mysql.connect(autocommit=False) as report:
+        report.cursor().execute("select * from `streamfw_job`")
+        async with broker.connect():
+            assert watch.await_count == 1
 
 
 async def test_an_app_starts_and_can_be_paused_only_after_the_migration(mysql_server, mysql, url, monkeypatch):
