@@ -69,7 +69,8 @@ async def test_the_url_can_accept_the_loss(own_redis, client):
 
 async def test_a_broker_that_the_code_makes_is_told_its_argument(own_redis, client):
     client.config_set(*NO_FILE)
-    assert (await refusal_of(RedisBroker(own_redis.url))).endswith("pass accept_data_loss=True to RedisBroker")
+    first_remedy = (await refusal_of(RedisBroker(own_redis.url))).split(". ")[1]
+    assert first_remedy.endswith("pass accept_data_loss=True to RedisBroker")
 
 
 async def test_a_publisher_is_refused_until_the_server_is_mended(own_redis, client, tmp_path):
