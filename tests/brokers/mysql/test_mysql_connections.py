@@ -239,7 +239,7 @@ async def test_a_connection_to_a_former_primary_is_replaced(url):
 
 async def test_the_rights_that_an_error_names_are_enough(mysql_server, mysql, url):
     mysql_server.sql(f"revoke create, index on {mysql.database}.* from {mysql.user}")
-    with pytest.raises(BrokerRefused, match="and create and index"):
+    with pytest.raises(BrokerRefused, match="also grant create, index and alter"):
         await migrate(MySqlBroker(url))
     mysql_server.sql(
         f"revoke all on {mysql.database}.* from {mysql.user}",
