@@ -64,7 +64,7 @@ def test_each_form_of_a_url_names_the_same_servers_and_hides_its_secret(url, sho
         (URL, {"core_subjects": "user*"}, "core_subjects="),
         (URL, {"core_subjects": "user.>.new"}, "core_subjects="),
         (URL, {"tls_handshake_first": True}, "without TLS"),
-        ("wss://a:s3cret@one", {}, "has no known scheme"),
+        ("wss://a:s3cret@one", {}, "WebSocket is not supported"),
         ("nats://a:s3cret@one", {"creds": __file__}, "give only one"),
         ("nats://a:s3cret@one,nats://b:s3cret@two", {}, "url: "),
     ],
