@@ -82,7 +82,8 @@ async def test_a_silent_connection_is_noticed_and_a_quiet_one_is_kept(own_redis,
         url = own_redis.url_at(proxy.port)
         async with listener(SimpleNamespace(url=url)) as one:
             one.connection._client._settings = broker_of(own_redis)._settings  # only the subscription is behind it
-            await one.connection._client._drop_idle()
+            for socket in one.connection._client._idle_sockets:
+                socket.drop()
             await one.expect_nothing(0)
             client.flushall()
             for _ in range(3):
