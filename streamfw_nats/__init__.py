@@ -22,7 +22,7 @@ The package imports only public names of streamfw, so it can serve as a model fo
   NATS.
 """
 
-from streamfw.errors.old_drivers import require_driver
+from streamfw.brokerkit import require_driver
 
 try:
     import nats  # noqa: F401 - only to name the extra if it is missing

@@ -35,6 +35,7 @@ from streamfw.errors import (
     Unroutable,
     Unsupported,
 )
+from streamfw.errors.old_drivers import require_driver
 from streamfw.errors.option_errors import refuse
 from streamfw.errors.option_types import option_mistakes
 from streamfw.errors.trouble import Trouble
@@ -122,6 +123,7 @@ __all__ = [
     "option_mistakes",
     "original_headers",
     "refuse",
+    "require_driver",
     "supervisor_of",
     "term_of",
     "tls_context",

@@ -16,7 +16,7 @@ class DriverTooOld(ImportError):
 
 
 def require_driver(package: str, oldest: str, extra: str) -> None:
-    """Raise `DriverTooOld` if pip's `package` is installed in a version before `oldest`."""
+    """Raise an `ImportError` if pip's `package` is older than `oldest`. The error names streamfw's `extra`."""
     from importlib.metadata import PackageNotFoundError, version  # a fifth of the import time of streamfw
 
     try:
