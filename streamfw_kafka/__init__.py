@@ -18,7 +18,7 @@ except ImportError as error:
         raise
     raise ImportError("streamfw_kafka needs aiokafka: pip install 'streamfw[kafka]'", name="aiokafka") from error
 else:
-    require_driver("aiokafka", "0.15", extra="kafka")
+    require_driver("aiokafka", "0.15", install="streamfw[kafka]")
 
 from streamfw.vocabulary.parameters import DeliveryField, UnitConnection
 

@@ -14,7 +14,7 @@ try:
 except ImportError as error:
     raise ImportError("streamfw_mysql needs asyncmy: pip install 'streamfw[mysql]'", name="asyncmy") from error
 else:
-    require_driver("asyncmy", "0.3", extra="mysql")
+    require_driver("asyncmy", "0.3", install="streamfw[mysql]")
 
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.vocabulary.parameters import UnitConnection

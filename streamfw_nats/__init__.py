@@ -29,7 +29,7 @@ try:
 except ImportError as error:
     raise ImportError("streamfw_nats needs nats-py: pip install 'streamfw[nats]'", name="nats") from error
 else:
-    require_driver("nats-py", "2.17", extra="nats")
+    require_driver("nats-py", "2.17", install="streamfw[nats]")
 
 from .broker import NatsBroker
 from .names import NatsConsumer

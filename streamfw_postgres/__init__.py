@@ -18,7 +18,7 @@ try:
 except ImportError as error:
     raise ImportError("streamfw_postgres needs asyncpg: pip install 'streamfw[postgres]'", name="asyncpg") from error
 else:
-    require_driver("asyncpg", "0.32", extra="postgres")
+    require_driver("asyncpg", "0.32", install="streamfw[postgres]")
 
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.change import Change

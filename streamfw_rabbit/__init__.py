@@ -21,7 +21,7 @@ try:
 except ImportError as error:
     raise ImportError("streamfw_rabbit needs aiormq: pip install 'streamfw[rabbit]'", name="aiormq") from error
 else:
-    require_driver("aiormq", "7.2.8", extra="rabbit")
+    require_driver("aiormq", "7.2.8", install="streamfw[rabbit]")
 
 from streamfw.contracts.store.offsets import MemoryOffsets
 from streamfw.vocabulary.parameters import DeliveryField

@@ -15,8 +15,8 @@ class DriverTooOld(ImportError):
         self.need = need
 
 
-def require_driver(package: str, oldest: str, extra: str) -> None:
-    """Raise an `ImportError` if pip's `package` is older than `oldest`. The error names streamfw's `extra`."""
+def require_driver(package: str, oldest: str, install: str) -> None:
+    """Raise an `ImportError` if pip's `package` is older than `oldest`. The error advises pip to `install`."""
     from importlib.metadata import PackageNotFoundError, version  # a fifth of the import time of streamfw
 
     try:
@@ -24,9 +24,7 @@ def require_driver(package: str, oldest: str, extra: str) -> None:
     except PackageNotFoundError:  # a bundled program may lack the metadata
         return
     if _numbers_in(installed) < _numbers_in(oldest):
-        raise DriverTooOld(
-            f"{package} {oldest} or later, but {installed} is installed: pip install 'streamfw[{extra}]'"
-        )
+        raise DriverTooOld(f"{package} {oldest} or later, but {installed} is installed: pip install '{install}'")
 
 
 def _numbers_in(version: str) -> list[int]:

@@ -91,5 +91,5 @@ def test_a_driver_below_the_bound_of_its_extra_is_refused(tmp_path, scheme, extr
 def test_a_later_driver_and_one_without_metadata_pass(monkeypatch, installed) -> None:
     version = Mock(side_effect=[installed])
     monkeypatch.setattr("importlib.metadata.version", version)
-    require_driver("asyncpg", "0.32", extra="postgres")
+    require_driver("asyncpg", "0.32", install="streamfw[postgres]")
     version.assert_called_once_with("asyncpg")
