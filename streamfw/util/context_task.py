@@ -11,17 +11,29 @@ from .cancellation import wait_despite_cancellation
 
 
 class ContextTask:
-    """Begins to enter `context` at once. Call `entered`, and later `leave`."""
+    """Begins to enter `context` at once. Call `entered`, and later `leave`.
+
+    `error` is what the context has raised, once `task` is done.
+    """
 
     def __init__(self, context: AbstractAsyncContextManager[object], name: str) -> None:
         self._entered = asyncio.get_running_loop().create_future()
         self._must_leave = asyncio.Event()
+        self._error_of_body: BaseException | None = None
+        self.error: BaseException | None = None
         self.task = asyncio.create_task(self._keep_open(context), name=name)
 
     async def _keep_open(self, context: AbstractAsyncContextManager[object]) -> None:
-        async with context:
-            self._entered.set_result(None)
-            await self._must_leave.wait()
+        try:
+            async with context:
+                self._entered.set_result(None)
+                await self._must_leave.wait()
+                if self._error_of_body is not None:
+                    raise self._error_of_body
+        except asyncio.CancelledError:
+            raise
+        except BaseException as error:  # `SystemExit` too, with which a task would end the event loop
+            self.error = error
 
     async def entered(self) -> None:
         """Wait until the context is entered, or raise its error."""
@@ -32,12 +44,12 @@ class ContextTask:
             await self.leave()
             raise
         if self.task.done():
-            self.task.result()
+            raise self.error or asyncio.CancelledError
 
-    async def leave(self) -> BaseException | None:
-        """Leave the context, and return the error with which it has ended."""
+    async def leave(self, error_of_body: BaseException | None = None) -> None:
+        """Leave the context, as the body of an ``async with`` would with this error or without one."""
+        self._error_of_body = error_of_body
         self._must_leave.set()
         # If the caller is cancelled meanwhile, cancel the task, wait for its end all the same, and only then raise.
         if cancellation := await wait_despite_cancellation(self.task, self.task.cancel):
             raise cancellation
-        return None if self.task.cancelled() else self.task.exception()

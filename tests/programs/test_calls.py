@@ -55,7 +55,7 @@ def test_a_handler_with_injected_values_gets_what_was_published(project, library
 @pytest.mark.parametrize("postponed", [False, True])
 def test_a_provider_keeps_its_markers_beside_a_name_of_the_type_checker(project, postponed):
     project.add("providers", postponed=postponed)
-    assert project.run("python", "with_checked_names.py") == "1 by ann\n"
+    assert project.run("python", "with_checked_names.py") == "1 by ann, ann\n"
 
 
 def test_each_case_of_a_switch_gets_its_own_type(project):

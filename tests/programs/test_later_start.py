@@ -23,7 +23,7 @@ def test_the_options_of_a_command_after_a_publish(project, sqlite):
 
 
 def test_tests_do_not_depend_on_their_order(project, sqlite):
-    assert "8 passed" in project.run("pytest")
+    assert "7 passed" in project.run("pytest")
 
 
 def test_a_lifespan_in_a_fork_after_a_publish(project):

@@ -533,3 +533,40 @@ async def test_a_lifespan_that_needs_the_broker_still_waits_for_it() -> None:
     async with serving(with_probes(stream)) as client:
         assert await codes(client) == [200, 200, 200]
     assert len(connections) == 1
+
+
+async def test_a_run_that_ends_by_itself_is_logged_at_once(caplog: pytest.LogCaptureFixture) -> None:
+    may_fail = asyncio.Event()
+
+    async def fail() -> None:
+        await may_fail.wait()
+        raise KeyError("of a task")
+
+    async def with_tasks() -> AsyncIterator[None]:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(fail())
+            yield
+
+    with pytest.RaisesGroup(KeyError):
+        async with lifespan(App(broker="memory://", lifespan=with_tasks))(None):
+            may_fail.set()
+            await eventually(lambda: "of a task" in caplog.text)
+
+
+@pytest.mark.parametrize("at_start", [False, True])
+async def test_errors_pass_between_the_two_lifespans(at_start: bool) -> None:
+    seen = []
+
+    async def own() -> AsyncIterator[None]:
+        if at_start:
+            raise SystemExit("no key")
+        try:
+            yield
+        except KeyError as error:
+            seen.append(error)
+            raise
+
+    with pytest.raises(SystemExit if at_start else KeyError) as caught:
+        async with lifespan(App(broker="memory://", lifespan=own))(None):
+            raise KeyError("of a later step")
+    assert seen == ([] if at_start else [caught.value])

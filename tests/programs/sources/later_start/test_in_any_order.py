@@ -49,6 +49,11 @@ def test_a_test_app_beside_the_client_of_the_module(client, order):
         assert [message.value for message in tb.received(ship)] == [order]
 
 
+def test_a_second_client_inside_a_test_app(client):
+    with SyncTestApp(app), TestClient(api) as second:
+        assert second.post("/orders/9").is_success
+
+
 def test_the_client_alone(client):
     client.post("/orders/8")
     wait_until_shipped(8)

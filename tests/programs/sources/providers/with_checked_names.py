@@ -15,8 +15,14 @@ def load_user() -> str:
     return "ann"
 
 
-def audit(user: Annotated[User | None, Depends(load_user)] = None) -> str:
-    return f"by {user}"
+type CurrentUser = Annotated[User, Depends(load_user)]
+
+
+def audit(
+    user: Annotated[User | None, Depends(load_user)] = None,
+    aliased: CurrentUser = None,
+) -> str:
+    return f"by {user}, {aliased}"
 
 
 @subscriber("orders")
