@@ -1,7 +1,7 @@
 """A plugin that hides streamfw's tables from Alembic's autogenerate, which would otherwise drop them.
 
 Alembic 1.18 and later load it by an entry point whenever they are imported. So it imports no broker, and reads the
-names of the tables from the files of the migrations.
+names of the tables from the folder `migrations` of each broker's package. For Postgres, that has one folder per part.
 """
 
 import re
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from alembic.util import PriorityDispatchResult
     from sqlalchemy import Connection
 
-_PACKAGES: Final = Path(__file__).parents[2]
 _CREATED_TABLE: Final = re.compile(r"^create (?:unlogged )?table (?:if not exists )?(?:\{schema\}\.)?(\w+)", re.M)
 # Our tables of applied migrations, known by a column. This runs in any project, also on Postgres 11 or on Redshift.
 _VERSION_TABLES: Final = """
@@ -31,6 +30,10 @@ from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamesp
 join pg_catalog.pg_class root on root.oid = coalesce(pg_partition_root(c.oid), c.oid) where c.relkind in ('r', 'p')"""
 
 
+def _migration_folders() -> list[Path]:
+    return list(Path(__file__).parents[2].glob("streamfw_*/migrations"))
+
+
 def _tables_created_in(folder: Path) -> set[str]:
     return {name for file in folder.glob("*.sql") for name in _CREATED_TABLE.findall(file.read_text("utf-8"))}
 
@@ -42,7 +45,8 @@ def _find_postgres_tables(connection: Connection) -> dict[tuple[str, str], bool]
     """
     names_by_version_table = {
         "migration" if part.name == "queues" else f"{part.name}_migration": _tables_created_in(part)
-        for part in (_PACKAGES / "streamfw_postgres/migrations").iterdir()
+        for folder in _migration_folders()
+        for part in folder.glob("*/")
     }
     ours: set[tuple[str, str]] = set()
     for schema, name in connection.exec_driver_sql(_VERSION_TABLES):
@@ -62,8 +66,7 @@ def _hide_our_tables(context: AutogenContext, _operations: object) -> PriorityDi
     on_postgres = _find_postgres_tables(connection) if connection.dialect.name == "postgresql" else {}
     # Alembic names no schema for a table that the search path finds.
     schema_of_visible = {name: schema for (schema, name), is_visible in on_postgres.items() if is_visible}
-    prefixed = _tables_created_in(_PACKAGES / "streamfw_sqlite/migrations")
-    prefixed |= _tables_created_in(_PACKAGES / "streamfw_mysql/migrations")
+    prefixed = {name for folder in _migration_folders() for name in _tables_created_in(folder)}
     # If a table with a model were hidden, Alembic would create it again.
     modelled = {(table.schema or default_schema, table.name) for table in context.sorted_tables}
     run_other_filters = context.run_name_filters

@@ -172,7 +172,7 @@ def test_a_name_that_does_not_exist(run: Run, url: str, verb: list[str]) -> None
     put(url, letter(0))
     code, out, error = run("dlq", *verb, "ordres.dead", "--broker", url)
     assert (code, out) == (1, "")
-    assert error == "error: there is no queue 'ordres.dead'\n"
+    assert error.startswith("error: there is no queue 'ordres.dead': `streamfw status")
 
 
 def test_list(run: Run, url: str) -> None:

@@ -238,7 +238,8 @@ def test_peek_shows_messages_and_leaves_them(run: Run, shop: str) -> None:
 
 def test_peek_at_a_name_or_group_that_does_not_exist(run: Run, shop: str) -> None:
     code, _, error = run("peek", "order", "--broker", shop)
-    assert (code, error) == (1, "error: there is no queue 'order'\n")
+    assert code == 1
+    assert error.startswith("error: there is no queue 'order': `streamfw status")
     code, _, error = run("peek", "orders", "--broker", shop, "--group", "bank")
     assert (code, error) == (1, "error: no group 'bank' reads 'orders'; its groups are shop\n")
     code, _, error = run("peek", "orders.dead", "--broker", shop, "--group", "bank")

@@ -232,8 +232,7 @@ def test_pause_and_resume(run: Run, database: Postgres) -> None:
     assert [(one["group"], one["paused"]) for one in json.loads(out)["queues"]] == [("a", False), ("b", True)]
     code, _, error = run("postgres", "pause", "order")
     assert code != 0
-    assert "there is no queue 'order'" in error
-    assert "orders" in error
+    assert "there is no queue 'order': `streamfw status" in error
     assert "its groups are a, b" in run("postgres", "pause", "orders", "--group", "c")[2]
 
 
