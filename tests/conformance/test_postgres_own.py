@@ -55,7 +55,7 @@ class TableBroker(PostgresBroker):
         return super().mistakes(on_table(self.routes, subscription))
 
     def new_connection(self):
-        return TableConnection(self.database(), self._settings, routes=self.routes)
+        return TableConnection(self.database(), self._settings, self._row_decoders, self.routes, self._emit_slots)
 
 
 @pytest.mark.usefixtures("migrated")

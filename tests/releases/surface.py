@@ -39,7 +39,9 @@ def describe(paths):
     found = {}
     for path in paths:
         try:
-            found[path] = parameters(pkgutil.resolve_name(path))
+            value = pkgutil.resolve_name(path)
+            # Only its broker creates a connection, so the class's constructor is internal.
+            found[path] = None if path.endswith(".connection_type") else parameters(value)
         except ImportError, AttributeError:
             continue
     return found

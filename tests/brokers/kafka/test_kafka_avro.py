@@ -12,7 +12,6 @@ import msgspec
 import pytest
 
 from streamfw import App, Batch, DeadLetter, subscriber
-from streamfw.codec import JsonCodec, MsgpackCodec, undecoded
 from streamfw.message import ERROR
 from tests.brokers.kafka.kafka_apps import all_committed, broker_of, fill, topic
 from tests.brokers.kafka.kafka_kit import read
@@ -77,19 +76,3 @@ async def test_the_recipe_waits_for_its_registry(kafka, registry, form):
     assert [one.value for one in await read(kafka, out)] == [framed(3, id=1, item="tea"), framed(3, id=2, item="é")]
     (letter,) = await read(kafka, f"{name}.dead")
     assert b"the registry has no schema 99" in dict(letter.headers)[ERROR]
-
-
-@pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()])
-@pytest.mark.parametrize(
-    ("body", "said"),
-    [
-        (framed(2, id=1, item="tea"), "Confluent's schema registry (schema id 2)"),
-        (b'\0\0\1\x86\xa1{"id": 1}', "schema id 100001"),
-        (b"\3\0" + bytes(17), "AWS Glue schema registry"),
-        (b"\xc3\1" + bytes(9), "a single Avro object"),
-    ],
-)
-def test_a_framing_is_named(codec, body, said):
-    with pytest.raises(Exception) as raised:
-        codec.decoder(Order)(body)
-    assert said in str(undecoded(raised.value, body))

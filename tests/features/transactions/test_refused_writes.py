@@ -56,7 +56,9 @@ class Caught(list):
         assert len(self) == count
         for said in self:
             assert said.startswith(f"{__file__}:")
-            assert all(remedy in said for remedy in ("join=True", "using=", "outside_transaction()"))
+            assert "outside_transaction()" in said
+            is_for_django = "For Django" in said or "atomic()" in said
+            assert ("join=True" in said and "using=" in said) != is_for_django
 
 
 def django_write(alias, number):
@@ -235,7 +237,7 @@ async def test_django_in_an_async_handler(site):
 
     await site.handled(App(handler, broker=site.with_options()), [1])
     caught.assert_refused(1)
-    assert "acreate()" in caught[0]
+    assert "write a `def` handler" in caught[0]
     assert (site.sales(), site.waiting("orders.dead")) == ([], [1])
 
 

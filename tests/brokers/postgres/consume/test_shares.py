@@ -220,7 +220,7 @@ async def test_a_member_that_stays_away_leaves_after_its_rows_and_its_claim(ends
 async def test_a_closed_member_tries_to_leave_until_that_has_worked():
     member = await joined()
     token = member.shards.row.token
-    await member.shards.close()
+    await member.shards._tasks.close()
     member.remove_member.side_effect = [BrokerUnavailable("away"), None]
     for events in (["tell"], []):
         member.shards.leave_later(Supervisor())
