@@ -16,13 +16,13 @@ def define_request(name: str, *, api_key: int, version: int, request: Schema, re
         API_VERSION = version
         SCHEMA = response
 
-    class OwnStruct(RequestStruct):  # type: ignore[misc]
+    class OwnStruct(RequestStruct):  # type: ignore[misc]  # aiokafka has no types
         API_KEY = api_key
         API_VERSION = version
         RESPONSE_TYPE = OwnResponse
         SCHEMA = request
 
-    class OwnRequest(Request[OwnStruct]):  # type: ignore[misc]
+    class OwnRequest(Request[OwnStruct]):  # type: ignore[misc]  # aiokafka has no types
         API_KEY = api_key
 
         def __init__(self, *fields: object) -> None:

@@ -15,7 +15,7 @@ from .identifiers import with_schema
 
 CONCURRENTLY: Final = " index concurrently "
 _CREATED_INDEX: Final = re.compile(r"create (?:unique )?index concurrently (\w+)")
-# A build waits for older transactions. Nobody waits behind it meanwhile, so it can be patient.
+# A build waits for older transactions. That blocks no writer, so its lock timeout can be long.
 _BUILD_SETTINGS: Final = {"search_path": "pg_catalog", "statement_timeout": "0", "lock_timeout": "60s"}
 
 
